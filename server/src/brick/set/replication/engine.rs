@@ -159,7 +159,7 @@ impl SetEngine {
             // A deletion has the data key of a truncation, but needs no intent.
             let has_entry = || keys.iter().any(|key| matches!(key, Key::Entry { .. }));
             let may_delete = (start, end) == (0, TO_END) && (has_entry() || self.store.is_orphan(&gfid));
-            if !may_delete && !self.store.checksums().ask_to_change(&gfid, start) {
+            if !may_delete && !self.store.checksums().ask_to_change(&gfid, start..end) {
                 replica.overwrites.ask(gfid);
                 may = false;
             }

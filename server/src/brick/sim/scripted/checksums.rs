@@ -89,7 +89,24 @@ fn an_overwrite_waits_on_each_replica_until_another_thread_has_synced_its_intent
             let may_write = || volume.lock().brick(file.home).unwrap().may_write_over(&keys);
             assert!(!may_write());
             stage.until(may_write);
-            assert!(stage.checksums_on(node, 0).ask_to_change(&file.gfid, 0), "the write would sync on node {node}");
+            assert!(stage.checksums_on(node, 0).ask_to_change(&file.gfid, 0..1), "the write would sync on node {node}");
         }
+    });
+}
+
+#[test]
+fn a_rebuild_is_a_job_that_reports_a_lasting_failure_and_then_ends() {
+    play(Scenario { checkpoint_ticks: Some(1), ..volume(1, 1) }, |stage| {
+        let (file, volume) = (stage.create((ROOT, "f")), stage.process(0).server().unwrap().volume);
+        stage.run(write(file, 0, &GOOD));
+        let jobs = volume.lock().brick(file.home).unwrap().jobs().clone();
+        let fail_opens = |error| stage.cluster.nodes[0].disks.lock().fail_opens(file.home, file.gfid, error);
+        fail_opens(Some(Errno::EIO));
+        stage.checksums_on(0, 0).turn_off();
+        stage.sleep(40_000);
+        assert!(jobs.list().iter().any(|job| job.kind.name() == "checksums" && job.failing));
+        fail_opens(None);
+        stage.sleep(10_000);
+        assert_eq!((jobs.list().len(), stage.checksums_on(0, 0).status().covered_bytes), (0, GOOD.len() as u64));
     });
 }

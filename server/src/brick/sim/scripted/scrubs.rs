@@ -112,14 +112,13 @@ fn a_ledger_counts_as_building_until_the_existing_data_is_hashed() {
             describe(volume.lock().brick(file.home).unwrap(), &mut status);
             status.ledger.map(|ledger| (ledger.building, ledger.checksummed_bytes))
         };
-        // Without a budget each round does one task, so this ends between the walk and the hashing.
-        stage.until(|| {
-            checksums.keep_up(Duration::ZERO, Checkpoint::IfLarge, Box::new(|| Ok(())));
-            !checksums.status().is_rebuilding
-        });
-        assert_eq!(shown(), Some((true, 0)));
+        // Each range of data takes a step, so the batch that ends the walk cannot hash them all.
+        (1..=8).for_each(|range| _ = stage.run(write(file, range << 20, &GOOD)));
+        checksums.keep_up(Duration::ZERO, Checkpoint::IfLarge, Box::new(|| Ok(())));
+        stage.until(|| checksums.work().is_ok() && !checksums.status().is_rebuilding);
+        assert!(matches!(shown(), Some((true, _))));
         keep_up(stage);
-        assert_eq!(shown(), Some((false, GOOD.len() as u64)));
+        assert_eq!(shown(), Some((false, (8 << 20) + GOOD.len() as u64)));
     });
 }
 

@@ -3,7 +3,6 @@
 //!
 //! An unfinished clone is thrown away after a crash, so these changes need no intents.
 
-use super::backlog::Backlog;
 use super::ledger::Ledger;
 use super::pieces::{PIECE_BYTES, POISON, Sum, UNKNOWN, pieces_of};
 use super::{Checksums, Slot, sums};
@@ -27,7 +26,7 @@ impl Checksums {
     /// Creates the ledger of a brick that has no files yet.
     pub(in crate::brick::store) fn begin_clone(&self) -> Result<(), Errno> {
         self.turn_on()?;
-        self.with(|ledger| ledger.backlog = Backlog::default()).ok_or(Errno::EIO)
+        self.with(|ledger| ledger.walk_from(None)).ok_or(Errno::EIO)
     }
 
     /// Takes over the checksums of a range that has just been copied from the file `from` of `source` to the file `to`.
@@ -40,6 +39,9 @@ impl Checksums {
     ) -> Result<(), Errno> {
         if !self.is_on() {
             return Ok(());
+        }
+        if source.with(|ledger| ledger.header.state.is_extended) == Some(true) {
+            self.allow_extended_forms();
         }
         let size = fs::fstat(to).map_err(errno)?.st_size as u64;
         let Range { start: mut at, end } = pieces_of(&(range.start..range.end.min(size)));

@@ -15,6 +15,9 @@ pub const LEDGER: &str = "ledger";
 /// What a seal adds to a record: its length and the hash.
 pub const SEAL_BYTES: usize = 12;
 
+/// The suffix of a file that has not yet been renamed into its place.
+pub const UNFINISHED: &str = ".new";
+
 /// The directory of one ledger.
 #[derive(Clone)]
 pub struct Directory {
@@ -57,9 +60,9 @@ impl Directory {
         fs::renameat(&self.dot, path(from), &self.dot, path(to)).map_err(errno)
     }
 
-    /// Makes the names in the top directory durable.
-    pub fn sync(&self) -> Result<(), Errno> {
-        Ok(self.open(".", OFlags::DIRECTORY)?.sync_all()?)
+    /// Makes the names in a subdirectory, or in `.`, durable.
+    pub fn sync(&self, dir: &str) -> Result<(), Errno> {
+        Ok(self.open(dir, OFlags::DIRECTORY)?.sync_all()?)
     }
 
     fn hash(&self, place: &str, body: &[u8]) -> [u8; 8] {

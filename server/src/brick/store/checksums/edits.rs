@@ -31,11 +31,12 @@ enum Readiness {
 }
 
 impl Checksums {
-    /// Whether a file can be changed from an offset on without a sync. If not, the change syncs an intent itself, unless
+    /// Whether a range of a file can be changed without a sync. If not, the change syncs an intent itself, unless
     /// the caller lets `store_intents` do that first on another thread.
-    pub fn ask_to_change(&self, gfid: &Gfid, offset: u64) -> bool {
+    pub fn ask_to_change(&self, gfid: &Gfid, range: Range<u64>) -> bool {
         let is_ready = self.run(|ledger| {
-            Ok(ledger.rows.get(gfid)?.is_none_or(|row| offset >= row.stored_size) || ledger.intend(gfid))
+            let is_new = ledger.rows.get(gfid)?.is_none_or(|row| range.start >= row.stored_size);
+            Ok(is_new || ledger.intend(gfid, pieces_of(&range))?)
         });
         is_ready != Ok(Some(false))
     }
@@ -118,19 +119,30 @@ impl Checksums {
         slot.before_change(|ledger| ledger.remove(gfid).and_then(|()| ledger.announce_new(gfid)))?;
         slot.kept.remove(gfid, ALL);
         slot.kept_sizes.remove(gfid);
-        create()
+        create().inspect_err(|_| _ = slot.run(|ledger| ledger.revisit(gfid)))
     }
 
-    /// A file was deleted.
-    pub(in crate::brick::store) fn note_deleted(&self, gfid: &Gfid) {
-        if self.run(|ledger| ledger.remove(gfid)).is_err() {
-            self.revisit(gfid);
+    /// Runs `delete`, which removes the handle of a file for good.
+    pub(in crate::brick::store) fn delete<E>(
+        &self,
+        gfid: &Gfid,
+        delete: impl FnOnce() -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut slot = self.lock();
+        // No failure of the ledger prevents a deletion.
+        slot.run(|ledger| ledger.touch(gfid)).ok();
+        let deleted = delete();
+        if deleted.is_err() || slot.run(|ledger| ledger.remove(gfid)).is_err() {
+            slot.run(|ledger| ledger.revisit(gfid)).ok();
         }
+        deleted
     }
 
-    /// Has the background work compare a file with its row.
-    pub(in crate::brick::store) fn revisit(&self, gfid: &Gfid) {
-        self.with(|ledger| ledger.backlog.revisit(*gfid));
+    /// Runs `link`, which gives an existing file its handle back.
+    pub(in crate::brick::store) fn relink<T>(&self, gfid: &Gfid, link: impl FnOnce() -> T) -> T {
+        let mut slot = self.lock();
+        slot.run(|ledger| ledger.revisit(gfid)).ok();
+        link()
     }
 
     /// See `WritableStore::repair_data`.
@@ -288,6 +300,7 @@ fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Res
     if changed.start < stored_size {
         ledger.announce(gfid, pieces.clone())?;
     }
+    ledger.touch(gfid)?;
     Ok(Readiness::Ready(Prepared { pieces, edges, new_size: edit.size_after(size) }))
 }
 

@@ -5,16 +5,16 @@
 //! its header. It exposes an old copy of the ledger, and removing it revokes the ledger in one step.
 
 use super::directory::Directory;
+use super::intents::{Intents, Target, Use, WideIntents};
 use super::marks::{Marks, WrongSizes};
 use super::patches::Patches;
-use super::rows::{gfids_of, table_of};
+use super::walk::Position;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::errno;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const STAMP_XATTR: &str = "trusted.brickfs.ledger";
@@ -22,44 +22,18 @@ const STAMP_XATTR: &str = "trusted.brickfs.ledger";
 const VERSION: u8 = 1;
 const COPIES: [&str; 2] = ["header-0", "header-1"];
 const PLACE: &str = "header";
-/// Each new intent costs a sync. Beyond so many files in one table, or in all, an intent covers a whole table.
-const INTENTS_PER_TABLE: usize = 4;
-const INTENTS_MAX: usize = 1024;
+/// Seals the extended form, which is the state followed by the intents and the progress.
+const EXTENDED_PLACE: &str = "header/extended";
 
-/// The files and tables whose stored checksums may be outdated, each with the last period in which it was overwritten.
-/// A period ends when a checkpoint begins.
-#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Intents {
-    pub files: BTreeMap<[u8; 16], u64>,
-    pub tables: BTreeMap<u16, u64>,
-}
-
-/// What one intent covers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Scope {
-    File(Gfid),
-    Table(u16),
-}
-
-impl Intents {
-    /// Returns the intent that covers the file, and whether it is new.
-    fn insert(&mut self, gfid: &Gfid, period: u64) -> (Scope, bool) {
-        let table = table_of(gfid);
-        let has_room = || {
-            let neighbours = self.files.range(gfids_of(table)).count();
-            !self.tables.contains_key(&table) && neighbours < INTENTS_PER_TABLE && self.files.len() < INTENTS_MAX
-        };
-        match self.files.contains_key(&gfid.0) || has_room() {
-            true => (Scope::File(*gfid), self.files.insert(gfid.0, period).is_none()),
-            false => (Scope::Table(table), self.tables.insert(table, period).is_none()),
-        }
-    }
-
-    /// Ends the intents that were last used before a period.
-    pub fn retire_before(&mut self, period: u64) {
-        self.files.retain(|_, last| *last >= period);
-        self.tables.retain(|_, last| *last >= period);
-    }
+/// How complete the stored tables are.
+#[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Progress {
+    /// Where a walk has to continue. The journal lists all other files whose rows may be wrong or missing.
+    pub walk: Option<Position>,
+    /// With fewer top tables, one was lost.
+    pub least_tables: usize,
+    /// The brick was closed, and the journal listed no file.
+    pub is_closed: bool,
 }
 
 /// The content of the header.
@@ -70,13 +44,45 @@ pub struct State {
     inode: u64,
     /// The number of tables, if the brick was closed with every file in them.
     pub closed_with: Option<usize>,
+    /// Empty in memory.
+    wide_intents: WideIntents,
+    #[serde(skip)]
     pub intents: Intents,
+    #[serde(skip)]
+    pub progress: Progress,
+    /// The ledger may use the forms of cluster version 8: split tables, and the extended header.
+    #[serde(skip)]
+    pub is_extended: bool,
     /// The pieces whose content is known to be wrong.
     pub marks: Marks,
     /// The pieces that the disk failed to read. That may pass, so they are reported but not refused.
     pub unreadable: Marks,
     pub wrong_sizes: WrongSizes,
     pub patches: Patches,
+}
+
+impl State {
+    /// With `is_wide`, the intents are stored without their regions, which takes less space.
+    fn encode(&self, dir: &Directory, is_wide: bool) -> Result<Vec<u8>, Errno> {
+        let wide = || State { wide_intents: self.intents.to_wide(), ..self.clone() };
+        let mut bytes = match self.is_extended {
+            false => dir.encode(PLACE, &wide()),
+            true if is_wide => dir.encode(EXTENDED_PLACE, &(wide(), None::<Intents>, self.progress)),
+            true => dir.encode(EXTENDED_PLACE, &(self, Some(&self.intents), self.progress)),
+        }?;
+        // With a constant size, a sync does not wait for the file system's journal.
+        bytes.resize(bytes.len().next_multiple_of(4096), 0);
+        Ok(bytes)
+    }
+
+    fn decode(dir: &Directory, bytes: &[u8]) -> Option<State> {
+        let (mut state, intents) = match dir.decode::<(State, Option<Intents>, Progress)>(EXTENDED_PLACE, bytes) {
+            Some((state, intents, progress)) => (State { progress, is_extended: true, ..state }, intents),
+            None => (dir.decode(PLACE, bytes)?, None),
+        };
+        state.intents = intents.unwrap_or_else(|| Intents::from_wide(std::mem::take(&mut state.wide_intents)));
+        Some(state)
+    }
 }
 
 /// The header in memory and on the disk.
@@ -86,8 +92,9 @@ pub struct Header {
     written: State,
     /// The copy that was not synced last.
     spare: usize,
-    /// The intents that are not durable yet, each with the first generation that has it.
-    pending: BTreeMap<Scope, u64>,
+    /// The last generation that this process has synced, and the one that its intents wait for.
+    synced: u64,
+    awaited: u64,
 }
 
 /// A copy of the header that has been written, and has to be synced.
@@ -113,7 +120,7 @@ pub fn has_stamp(dot: &File) -> bool {
 
 impl Header {
     pub fn new(dir: Directory) -> Header {
-        Header { dir, state: State::default(), written: State::default(), spare: 0, pending: BTreeMap::new() }
+        Header { dir, state: State::default(), written: State::default(), spare: 0, synced: 0, awaited: 0 }
     }
 
     /// The header of a brick's ledger, if it has a valid one. Its intents belong to period 0.
@@ -122,16 +129,16 @@ impl Header {
         let length = fs::fgetxattr(dot, STAMP_XATTR, &mut stamp).ok()?;
         let (VERSION, id, least) = postcard::from_bytes::<(u8, u64, u64)>(&stamp[..length]).ok()? else { return None };
         let dir = Directory { dot: dot.clone(), id };
-        let read = |copy: usize| Some((dir.decode::<State>(PLACE, &dir.read(COPIES[copy]).ok()?)?, copy));
-        let (mut state, copy) = (0..2).filter_map(read).max_by_key(|(state, _)| state.generation)?;
-        state.intents.files.values_mut().chain(state.intents.tables.values_mut()).for_each(|period| *period = 0);
+        let read = |copy: usize| Some((State::decode(&dir, &dir.read(COPIES[copy]).ok()?)?, copy));
+        let (state, copy) = (0..2).filter_map(read).max_by_key(|(state, _)| state.generation)?;
         let is_consistent = state.closed_with.is_some() || state.inode == fs::fstat(dot).ok()?.st_ino;
         (state.generation >= least && is_consistent).then(|| Header {
             dir,
             written: state.clone(),
             state,
             spare: 1 - copy,
-            pending: BTreeMap::new(),
+            synced: 0,
+            awaited: 0,
         })
     }
 
@@ -139,17 +146,15 @@ impl Header {
         &self.dir
     }
 
-    /// Covers a file with an intent. Returns whether that is durable; if not, the next save makes it so.
-    pub fn intend(&mut self, gfid: &Gfid, period: u64) -> bool {
+    /// Covers data with an intent. Returns whether that is durable; if not, the next save makes it so.
+    pub fn intend(&mut self, target: Target, period: u64) -> bool {
         #[cfg(test)]
         if crate::brick::sim::mistakes::Mistake::SkipsIntent.is_planted() {
             return true;
         }
-        let (scope, is_new) = self.state.intents.insert(gfid, period);
-        if is_new {
-            self.pending.insert(scope, self.state.generation + 1);
-        }
-        !self.pending.contains_key(&scope)
+        let generation = self.state.intents.cover(target, Use { period, generation: self.state.generation + 1 });
+        self.awaited = self.awaited.max(generation);
+        generation <= self.synced
     }
 
     pub fn note_wrong_size(&mut self, gfid: &Gfid, actual: u64, right: u64) {
@@ -166,7 +171,7 @@ impl Header {
     }
 
     pub fn has_pending_intents(&self) -> bool {
-        !self.pending.is_empty()
+        self.awaited > self.synced
     }
 
     /// Stores the header durably.
@@ -180,10 +185,14 @@ impl Header {
     pub fn begin_save(&mut self) -> Result<Unsynced, Errno> {
         self.state.generation += 1;
         self.state.inode = fs::fstat(&self.dir.dot).map_err(errno)?.st_ino;
-        let mut bytes = self.dir.encode(PLACE, &self.state)?;
-        // With a constant size, a sync does not wait for the file system's journal.
-        bytes.resize(bytes.len().next_multiple_of(4096), 0);
-        let file = self.dir.write(COPIES[self.spare], 0, &bytes)?;
+        let write = |is_wide| {
+            let bytes = self.state.encode(&self.dir, is_wide)?;
+            self.dir.write(COPIES[self.spare], 0, &bytes).map(|file| (file, bytes))
+        };
+        let (file, bytes) = match write(false) {
+            Err(Errno::ENOSPC) => write(true),
+            written => written,
+        }?;
         self.written = self.state.clone();
         Ok(Unsynced { file, bytes, version: (self.dir.id, self.state.generation) })
     }
@@ -194,10 +203,14 @@ impl Header {
             return Ok(());
         }
         self.spare = 1 - self.spare;
-        self.dir.write(COPIES[self.spare], 0, &bytes)?;
+        match self.dir.write(COPIES[self.spare], 0, &bytes) {
+            // One copy has to do while a full disk keeps the other from growing.
+            Ok(_) | Err(Errno::ENOSPC) => {}
+            Err(error) => return Err(error),
+        }
         let stamp = postcard::to_stdvec(&(VERSION, id, generation)).map_err(|_| Errno::EINVAL)?;
         fs::fsetxattr(&self.dir.dot, STAMP_XATTR, &stamp).map_err(errno)?;
-        self.pending.retain(|_, first| *first > generation);
+        self.synced = generation;
         Ok(())
     }
 

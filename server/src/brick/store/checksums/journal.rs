@@ -1,11 +1,13 @@
-//! Lists the ranges that were overwritten since the last checkpoint. The list is never synced, so it counts only while the
-//! page cache survives. When `brickd` is killed, it saves the checksums that the much wider intents would drop.
+//! Lists the files that have changed since the last checkpoint, and their overwritten ranges. The list is never synced, so it
+//! counts only while the page cache survives. When `brickd` is killed, it spares the walk, and saves the checksums that the
+//! wider intents would drop.
 
-use super::directory::{Directory, SEAL_BYTES};
+use super::directory::{Directory, SEAL_BYTES, UNFINISHED};
 use super::pieces::{ALL, Ranges};
-use crate::brick::store::fs;
+use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -14,9 +16,9 @@ const NAME: &str = "journal";
 const EXACT_RECORDS: u32 = 32;
 const REGION_PIECES: u64 = 4096;
 /// A longer journal is given up until the next checkpoint.
-const BYTES_MAX: u64 = 4 << 20;
+const BYTES_MAX: u64 = if cfg!(test) { 4 << 10 } else { 16 << 20 };
 
-/// Files and their overwritten pieces.
+/// Files and their overwritten pieces, which may be none.
 pub type Record = Vec<([u8; 16], Range<u64>)>;
 
 /// The journal of one ledger.
@@ -24,15 +26,15 @@ pub struct Journal {
     dir: Directory,
     /// Seals the records, so that they are invalid after a reboot.
     mount: String,
-    /// `None` while there is no file.
-    length: Option<u64>,
+    /// The file and its length.
+    file: Option<(File, u64)>,
     /// The number of records and the pieces of each file in this period.
     noted: BTreeMap<Gfid, (u32, Ranges)>,
 }
 
 impl Journal {
     pub fn new(dir: Directory) -> Result<Journal, Errno> {
-        Ok(Journal { mount: fs::this_mount(&dir.dot)?, dir, length: None, noted: BTreeMap::new() })
+        Ok(Journal { mount: fs::this_mount(&dir.dot)?, dir, file: None, noted: BTreeMap::new() })
     }
 
     /// Continues the journal of the last process, if it is intact, and returns its ranges.
@@ -44,19 +46,28 @@ impl Journal {
             all.extend(postcard::from_bytes::<Record>(body).ok()?);
             rest = &rest[SEAL_BYTES + body.len()..];
         }
-        self.length = Some(bytes.len() as u64);
+        self.file = Some((self.dir.open(NAME, OFlags::WRONLY).ok()?, bytes.len() as u64));
         Some(all)
     }
 
     pub fn discard(&mut self) -> Result<(), Errno> {
-        self.dir.remove(NAME).map(|()| self.length = None)
+        self.dir.remove(NAME).map(|()| self.file = None)
     }
 
     fn append(&mut self, record: &Record) -> Result<(), Errno> {
-        let Some(length) = self.length else { return Ok(()) };
-        let bytes = self.dir.encode(&self.mount, record)?;
-        self.length = Some(length + bytes.len() as u64);
-        if length < BYTES_MAX && self.dir.write(NAME, length, &bytes).is_ok() { Ok(()) } else { self.discard() }
+        let Some((file, length)) = &mut self.file else { return Ok(()) };
+        let (bytes, offset) = (self.dir.encode(&self.mount, record)?, *length);
+        *length += bytes.len() as u64;
+        if offset < BYTES_MAX && file.write_all_at(&bytes, offset).is_ok() { Ok(()) } else { self.discard() }
+    }
+
+    /// Records that a file is about to grow, to appear or to go.
+    pub fn touch(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        if self.noted.contains_key(gfid) {
+            return Ok(());
+        }
+        self.noted.insert(*gfid, Default::default());
+        self.append(&vec![(gfid.0, 0..0)])
     }
 
     /// Records that pieces are about to be overwritten.
@@ -74,21 +85,27 @@ impl Journal {
         self.append(&vec![(gfid.0, pieces)])
     }
 
-    pub fn begin_period(&mut self) {
-        self.noted.clear();
+    /// `unsettled` are the listed files that the checkpoint will not cover.
+    pub fn begin_period(&mut self, unsettled: impl Iterator<Item = Gfid>) {
+        self.noted = unsettled.map(|gfid| (gfid, Default::default())).collect();
     }
 
     /// Drops the records of earlier periods, which a checkpoint has made unnecessary.
     pub fn trim(&mut self) -> Result<(), Errno> {
         let mut record = Record::new();
         for (gfid, (_, noted)) in &self.noted {
-            record.extend(noted.all().iter().map(|pieces| (gfid.0, pieces.clone())));
+            let ranges = noted.all().iter().cloned().chain(noted.is_empty().then_some(0..0));
+            record.extend(ranges.map(|pieces| (gfid.0, pieces)));
         }
-        if record.is_empty() && self.length == Some(self.dir.encode(&self.mount, &record)?.len() as u64) {
+        let (bytes, next) = (self.dir.encode(&self.mount, &record)?, format!("{NAME}{UNFINISHED}"));
+        if record.is_empty() && self.file.as_ref().is_some_and(|(_, length)| *length == bytes.len() as u64) {
             return Ok(());
         }
-        self.discard()?;
-        self.length = Some(0);
-        self.append(&record)
+        let written = self.dir.remove(&next).and_then(|()| self.dir.write(&next, 0, &bytes));
+        let Ok(file) = written.and_then(|file| self.dir.rename(&next, NAME).map(|()| file)) else {
+            return self.discard();
+        };
+        self.file = Some((file, bytes.len() as u64));
+        Ok(())
     }
 }

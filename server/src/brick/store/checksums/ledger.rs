@@ -3,25 +3,25 @@
 //! An error of a method here is an error of the ledger, never of a user's file.
 
 use super::backlog::Backlog;
-use super::directory::{Directory, LEDGER, names};
-use super::header::Header;
+use super::directory::{Directory, LEDGER, UNFINISHED, names};
+use super::header::{Header, Progress};
+use super::intents::Target;
 use super::journal::Journal;
 use super::objects;
 use super::pieces::{
     ALL, PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, bytes_of, length_in, only, pieces_of, sum_of,
 };
-use super::rows::{Rows, parse_table_name, table_name};
+use super::rows::{Encoded, Rows};
 use super::sums::Sums;
+use super::table::{PARTS_DIR, Row, TableId};
+use super::walk::Position;
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::fs::File;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use rustix::fs::OFlags;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-
-/// The suffix of a table that a checkpoint has not yet put in place.
-pub const UNFINISHED: &str = ".new";
 
 /// What a piece's checksum says of its content.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -44,23 +44,26 @@ pub struct Ledger {
     /// The deleted files whose rows may still be on the disk, each with the period of the deletion.
     deleted: BTreeMap<Gfid, u64>,
     period: u64,
+    /// The position of the walk that the running checkpoint covers.
+    covered_walk: Option<Position>,
     /// The header on the disk says that the brick is in use.
     is_active: bool,
 }
 
 impl Ledger {
-    fn new(header: Header) -> Result<Ledger, Errno> {
+    fn new(header: Header, tables: BTreeSet<TableId>) -> Result<Ledger, Errno> {
         let dir = header.dir().clone();
         Ok(Ledger {
             header,
-            rows: Rows::new(dir.clone()),
+            rows: Rows::new(dir.clone(), tables),
             sums: Sums::new(dir.clone()),
-            backlog: Backlog::walk(),
+            backlog: Backlog::default(),
             found_pieces: 0,
             repaired_pieces: 0,
             journal: Journal::new(dir.clone())?,
             deleted: BTreeMap::new(),
             period: 0,
+            covered_walk: None,
             is_active: false,
             dir,
         })
@@ -68,7 +71,8 @@ impl Ledger {
 
     /// A new ledger in an empty directory.
     pub fn create(dir: Directory) -> Result<Ledger, Errno> {
-        let mut ledger = Ledger::new(Header::new(dir))?;
+        let mut ledger = Ledger::new(Header::new(dir), BTreeSet::new())?;
+        ledger.walk_from(Some(Position::START));
         ledger.journal.trim()?;
         ledger.activate()?;
         Ok(ledger)
@@ -76,25 +80,36 @@ impl Ledger {
 
     /// Opens a ledger, and drops the checksums that the last process may have outdated.
     pub fn open(header: Header, lost_power: bool) -> Result<Ledger, Errno> {
-        let mut ledger = Ledger::new(header)?;
-        let names = names(&ledger.dir.dot, LEDGER)?;
+        let names = names(&header.dir().dot, LEDGER)?;
+        let mut ledger = Ledger::new(header, names.iter().filter_map(|name| TableId::parse_top(name)).collect())?;
         names.iter().filter(|name| name.ends_with(UNFINISHED)).try_for_each(|name| ledger.dir.remove(name))?;
-        let tables: Vec<u16> = names.iter().filter_map(|name| parse_table_name(name)).collect();
-        if ledger.header.state.closed_with == Some(tables.len()) {
-            ledger.backlog = Backlog::count(&tables);
-        }
+        let journaled = if lost_power { None } else { ledger.journal.resume() };
+        let (state, tables) = (&ledger.header.state, ledger.rows.stored_count());
+        let is_closed = state.closed_with.is_some() || state.progress.is_closed;
+        let knows_changes = state.is_extended && (is_closed || journaled.is_some());
+        ledger.walk_from(match state.closed_with {
+            Some(count) if count == tables => None,
+            None if knows_changes && tables >= state.progress.least_tables => state.progress.walk,
+            _ => Some(Position::START),
+        });
+        ledger.header.state.progress.least_tables = tables;
         let intents = &ledger.header.state.intents;
-        let outdated = match if lost_power { None } else { ledger.journal.resume() } {
+        let outdated = match journaled {
             Some(exact) => exact,
+            None if is_closed && intents.is_empty() => ledger.journal.trim().map(|()| Vec::new())?,
             None => {
                 ledger.journal.discard()?;
-                intents.tables.keys().try_for_each(|table| ledger.dir.remove(&table_name(*table)))?;
-                intents.files.keys().map(|gfid| (*gfid, ALL)).collect()
+                intents.tables().try_for_each(|table| ledger.rows.discard(table))?;
+                intents.ranges().collect()
             }
         };
         for (gfid, pieces) in outdated {
-            if ledger.rows.get(&Gfid(gfid))?.is_some() {
-                ledger.rows.update(&Gfid(gfid), |row| row.forget(pieces))?;
+            ledger.backlog.queue_visit(Gfid(gfid));
+            if !pieces.is_empty()
+                && let Some(row) = ledger.rows.get(&Gfid(gfid))?
+            {
+                let end = if pieces.end == ALL.end { ALL.end } else { pieces.end.min(row.size.div_ceil(PIECE_BYTES)) };
+                ledger.rows.update(&Gfid(gfid), |row| row.forget(pieces.start..end))?;
             }
         }
         // No request waits for this yet. If the disk refuses it, the first change tries again.
@@ -106,7 +121,11 @@ impl Ledger {
     pub fn activate(&mut self) -> Result<(), Errno> {
         if !self.is_active {
             self.header.state.closed_with = None;
-            self.dir.sync()?;
+            self.header.state.progress.is_closed = false;
+            match self.dir.sync(PARTS_DIR) {
+                Ok(()) | Err(Errno::ENOENT) => self.dir.sync(".")?,
+                Err(error) => return Err(error),
+            }
             self.header.save()?;
             self.is_active = true;
         }
@@ -115,36 +134,86 @@ impl Ledger {
 
     /// Follows the last checkpoint, and spares the next process the walk.
     pub fn deactivate(&mut self) -> Result<(), Errno> {
-        if self.backlog.is_complete() && !self.rows.take_loss() {
-            self.is_active = false;
-            self.header.state.closed_with = Some(self.rows.tables(|totals| totals.files > 0).len());
+        self.note_losses();
+        if self.backlog.unsettled().next().is_none() {
+            let state = &mut self.header.state;
+            (self.is_active, state.progress.is_closed) = (false, true);
+            state.closed_with = state.progress.walk.is_none().then(|| self.rows.stored_count());
         }
         self.header.save()
     }
 
-    /// A checkpoint begins.
-    pub fn begin_period(&mut self) {
+    /// Sets the position of the walk; `None` if the ledger needs none.
+    pub fn walk_from(&mut self, position: Option<Position>) {
+        self.backlog.walk_from(position);
+        (self.header.state.progress.walk, self.covered_walk) = (position, position);
+        // The next change or checkpoint saves the header first.
+        self.is_active = false;
+    }
+
+    /// Starts a walk if a table has been lost.
+    pub fn note_losses(&mut self) {
+        if self.rows.take_loss() {
+            tracing::warn!("a part of a checksum ledger is missing or damaged, and is being rebuilt");
+            self.walk_from(Some(Position::START));
+        }
+    }
+
+    /// Begins a checkpoint, and returns the tables that it has to store.
+    pub fn begin_checkpoint(&mut self) -> Result<Vec<Encoded>, Errno> {
+        self.note_losses();
+        self.activate()?;
         self.period += 1;
-        self.journal.begin_period();
+        self.journal.begin_period(self.backlog.unsettled());
+        self.covered_walk = self.backlog.position();
+        let tables = self.rows.snapshot(self.header.state.is_extended)?;
+        if self.header.state.progress.least_tables > self.rows.stored_count() {
+            self.header.state.progress.least_tables = self.rows.stored_count();
+            // Without this, a kill during the checkpoint only causes a needless walk.
+            self.header.write_changes().ok();
+        }
+        Ok(tables)
     }
 
     /// The checkpoint is durable. Intents stay if they were used in the last `idle_periods` before it.
-    pub fn note_checkpoint(&mut self, idle_periods: u64) -> Result<(), Errno> {
-        self.rows.note_stored();
+    pub fn end_checkpoint(&mut self, tables: &[Encoded], idle_periods: u64) -> Result<(), Errno> {
+        self.note_losses();
+        self.rows.note_stored(tables);
         self.deleted.retain(|_, period| *period == self.period);
-        self.header.state.intents.retire_before(self.period.saturating_sub(idle_periods));
+        let state = &mut self.header.state;
+        state.progress = Progress { walk: self.covered_walk, least_tables: self.rows.stored_count(), is_closed: false };
+        state.intents.retire_before(self.period.saturating_sub(idle_periods));
         self.journal.trim()
     }
 
     /// See `Header::intend`.
-    pub fn intend(&mut self, gfid: &Gfid) -> bool {
-        self.header.intend(gfid, self.period)
+    pub fn intend(&mut self, gfid: &Gfid, pieces: Range<u64>) -> Result<bool, Errno> {
+        let (id, table) = self.rows.table_of(gfid)?;
+        let has_regions = self.header.state.is_extended && table.rows().get(&gfid.0).is_some_and(Row::is_large);
+        let (pieces, is_table_costly) = (if has_regions { pieces } else { ALL }, table.totals().large_files > 0);
+        Ok(self.header.intend(Target { gfid: *gfid, pieces, table: id, is_table_costly }, self.period))
+    }
+
+    /// Ensures that a file is compared with its row after a kill.
+    pub fn touch(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.activate()?;
+        self.journal.touch(gfid)
+    }
+
+    /// Has the background work compare a file with its row.
+    pub fn revisit(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        match self.backlog.has_room() {
+            true => self.backlog.queue_visit(*gfid),
+            false if self.backlog.doubts(gfid) => {}
+            false => self.walk_from(Some(Position::START)),
+        }
+        self.touch(gfid)
     }
 
     /// Ensures that the stored checksums of these pieces are not believed after a crash.
     pub fn announce(&mut self, gfid: &Gfid, pieces: Range<u64>) -> Result<(), Errno> {
         self.activate()?;
-        if !self.intend(gfid) {
+        if !self.intend(gfid, pieces.clone())? {
             self.header.save()?;
         }
         self.journal.note(gfid, pieces)
@@ -158,7 +227,10 @@ impl Ledger {
     /// Forgets a file.
     pub fn remove(&mut self, gfid: &Gfid) -> Result<(), Errno> {
         self.activate()?;
-        if let Some(row) = self.rows.remove(gfid)? {
+        if self.rows.get(gfid)?.is_some()
+            && let Some(row) = self.rows.remove(gfid)?
+        {
+            self.journal.touch(gfid)?;
             if row.stored_size > 0 {
                 self.deleted.insert(*gfid, self.period);
             }
@@ -177,8 +249,8 @@ impl Ledger {
     /// The size that a file should have, unless the ledger has to take the `actual` one.
     pub fn known_size(&mut self, gfid: &Gfid, actual: impl FnOnce() -> u64) -> Result<Option<u64>, Errno> {
         let size = self.rows.get(gfid)?.filter(|row| row.knows_size()).map(|row| row.size);
-        // Growth needs no intent, so after a crash any file may be longer than its row.
-        Ok(size.filter(|size| !self.backlog.is_walking() || self.header.corrected_size(gfid, actual()) <= *size))
+        // Growth needs no intent, so after a crash a file may be longer than its row.
+        Ok(size.filter(|size| !self.backlog.doubts(gfid) || self.header.corrected_size(gfid, actual()) <= *size))
     }
 
     /// Gives a file a row if it lacks one, and returns the size that it should have. `None` if it cannot be verified.

@@ -6,9 +6,10 @@
 //! | `bad_blocks` | lets a change pass a block that the disk cannot read |
 //! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
-//! | `upkeep`, `backlog` | checkpoints, the walk after a crash, and hashing in the background |
+//! | `upkeep`, `backlog`, `walk` | checkpoints, and the background work that completes the ledger |
 //! | `ledger` | the open ledger and its recovery |
-//! | `rows`, `sums`, `header`, `journal` | its four kinds of files |
+//! | `rows`, `intents` | the cache of tables, and the write intents in the header |
+//! | `table`, `sums`, `header`, `journal` | its four kinds of files |
 //!
 //! The order of locks is: the shard's, `Shared::upkeep`, `Shared::intents`, `Shared::slot`.
 
@@ -18,6 +19,7 @@ mod cloning;
 mod directory;
 mod edits;
 mod header;
+mod intents;
 mod journal;
 mod ledger;
 mod marks;
@@ -26,10 +28,12 @@ mod patches;
 mod pieces;
 mod rows;
 mod sums;
+mod table;
 #[cfg(test)]
 mod tests;
 mod upkeep;
 mod verify;
+mod walk;
 
 use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
@@ -81,7 +85,7 @@ pub struct Checksums(Arc<Shared>);
 
 struct Shared {
     dot: Arc<File>,
-    /// Held for a round of upkeep.
+    /// Held for a round of upkeep, or a batch of background work.
     upkeep: Mutex<()>,
     /// Held by `store_intents`.
     intents: Mutex<()>,
@@ -112,6 +116,8 @@ struct Slot {
     kept: Marks,
     /// The same for its wrong sizes.
     kept_sizes: WrongSizes,
+    /// See `Checksums::allow_extended_forms`.
+    may_extend: bool,
     problem: Option<String>,
 }
 
@@ -178,6 +184,7 @@ impl Owner {
             mode: Mode::Revoking,
             kept: Marks::default(),
             kept_sizes: WrongSizes::default(),
+            may_extend: false,
             problem: None,
         });
         let (upkeep, intents, is_last_copy) = Default::default();
@@ -256,7 +263,7 @@ impl Checksums {
         let totals = ledger.rows.totals();
         Status {
             is_on: true,
-            is_rebuilding: !ledger.backlog.is_complete() && !ledger.backlog.is_stuck(),
+            is_rebuilding: !backlog::is_complete(ledger) && !ledger.backlog.is_stuck(),
             problem: problem.or(ledger
                 .backlog
                 .is_stuck()
@@ -294,7 +301,7 @@ impl Checksums {
 
     /// Whether all of a range has checksums.
     pub fn covers(&self, gfid: &Gfid, range: Range<u64>) -> bool {
-        let covers = |row: &rows::Row| row.unknown.within(pieces_of(&range)).next().is_none();
+        let covers = |row: &table::Row| row.unknown.within(pieces_of(&range)).next().is_none();
         self.run(|ledger| Ok(ledger.rows.get(gfid)?.is_some_and(covers))) == Ok(Some(true))
     }
 

@@ -1,227 +1,236 @@
-//! The ledger's rows, one for each file that has had data.
+//! The ledger's rows, one for each file that has had data: finds their tables, and caches them.
 //!
-//! The rows of gfids with the same first 14 bits form a *table*, which is one file and is read and replaced as a whole.
-//! Objects that are created together share that prefix, so they share a table.
+//! A crash can leave a table newer than the totals in its parent. Loading the table corrects those, and the recovery loads
+//! every table that was changing.
 
 use super::directory::{Directory, is_transient};
-use super::pieces::{ALL, Ranges, Sum, length_in};
+use super::table::{Row, Table, TableId, Totals};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use lru::LruCache;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::ops::{Range, RangeInclusive};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The memory for unchanged tables. As much in changed tables asks for a checkpoint.
-pub const CACHE_BYTES: u64 = 32 << 20;
-/// The memory of a row without its lists, including the overhead of the map and the allocator.
-const ROW_BYTES: usize = 240;
-/// More ranges without checksums are merged in one row.
-const UNKNOWN_RANGES_MAX: usize = 1024;
+/// The memory for unchanged tables.
+const CACHE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 32 << 20 };
+/// So much memory in changed tables asks for a checkpoint.
+pub const DIRTY_BYTES: u64 = 32 << 20;
 
-/// What the ledger knows of one file. `sums` maintains `head`, `tail` and `pages`.
-#[derive(Default, Serialize, Deserialize)]
-pub struct Row {
-    pub size: u64,
-    /// The pieces without checksums. If they reach to the end of `ALL`, the size is unknown too.
-    pub unknown: Ranges,
-    /// The checksums of the first pieces.
-    pub head: Vec<Sum>,
-    /// The checksum of a partial last piece. After a crash, its page may have that of a later append.
-    pub tail: Sum,
-    /// The pages that hold the checksums of later pieces. All others stand for zeros.
-    pub pages: Ranges,
-    /// The size at the last checkpoint. A change below it needs an intent.
-    #[serde(skip)]
-    pub stored_size: u64,
-}
-
-impl Row {
-    pub fn knows_size(&self) -> bool {
-        !self.unknown.contains(ALL.end - 1)
-    }
-
-    /// Drops the checksums of some pieces.
-    pub fn forget(&mut self, pieces: Range<u64>) {
-        self.unknown.insert(pieces);
-        self.limit_unknown();
-    }
-
-    pub fn limit_unknown(&mut self) {
-        self.unknown.coarsen(UNKNOWN_RANGES_MAX);
-    }
-}
-
-/// Sums over rows.
-#[derive(Clone, Copy, Default)]
-pub struct Totals {
-    pub files: u64,
-    pub bytes: u64,
-    pub unknown_bytes: u64,
-    memory: u64,
-}
-
-impl Totals {
-    fn of(row: &Row) -> Totals {
-        let lists = size_of_val(&row.head[..]) + size_of_val(row.pages.all()) + size_of_val(row.unknown.all());
-        let unknown_bytes = row.unknown.all().iter().map(|pieces| length_in(pieces, row.size)).sum();
-        Totals { files: 1, bytes: row.size, unknown_bytes, memory: (ROW_BYTES + lists) as u64 }
-    }
-
-    fn combine(self, other: Totals, by: fn(u64, u64) -> u64) -> Totals {
-        Totals {
-            files: by(self.files, other.files),
-            bytes: by(self.bytes, other.bytes),
-            unknown_bytes: by(self.unknown_bytes, other.unknown_bytes),
-            memory: by(self.memory, other.memory),
-        }
-    }
-
-    fn plus(self, other: Totals) -> Totals {
-        self.combine(other, u64::saturating_add)
-    }
-
-    fn minus(self, other: Totals) -> Totals {
-        self.combine(other, u64::saturating_sub)
-    }
-}
-
-type Table = BTreeMap<[u8; 16], Row>;
-
-/// A table's number and its new file, or `None` if it is empty.
-pub type Encoded = (u16, Option<Vec<u8>>);
-
-/// The number of a file's table.
-pub fn table_of(gfid: &Gfid) -> u16 {
-    u16::from_be_bytes([gfid.0[0], gfid.0[1]]) >> 2
-}
-
-/// The gfids of a table.
-pub fn gfids_of(table: u16) -> RangeInclusive<[u8; 16]> {
-    let first = u128::from(table) << 114;
-    first.to_be_bytes()..=(first | (u128::MAX >> 14)).to_be_bytes()
-}
-
-pub fn table_name(table: u16) -> String {
-    format!("{table:04x}.rows")
-}
-
-pub fn parse_table_name(name: &str) -> Option<u16> {
-    u16::from_str_radix(name.strip_suffix(".rows")?, 16).ok()
-}
+/// A table and its new file, or `None` if it is empty.
+pub type Encoded = (TableId, Option<Vec<u8>>);
 
 /// The tables of a ledger, and their cache.
 pub struct Rows {
     dir: Directory,
-    clean: LruCache<u16, Table>,
+    clean: LruCache<TableId, Table>,
     clean_memory: u64,
-    /// Each with whether it has changed since the last `snapshot`.
-    dirty: BTreeMap<u16, (Table, bool)>,
-    /// Of every table that has been loaded.
-    totals: BTreeMap<u16, Totals>,
+    /// Each with whether it has changed since the last `snapshot`. Its parent is here too.
+    dirty: BTreeMap<TableId, (Table, bool)>,
+    /// The top tables that have a file.
+    stored: BTreeSet<TableId>,
+    /// Those of them that have never been loaded.
+    uncounted: BTreeSet<TableId>,
+    /// Those that were too large when they were loaded or stored.
+    oversized: BTreeSet<TableId>,
+    /// Of every top table that has been loaded.
+    totals: BTreeMap<TableId, Totals>,
     has_lost_table: bool,
 }
 
 impl Rows {
-    pub fn new(dir: Directory) -> Rows {
-        let (dirty, totals) = Default::default();
-        Rows { dir, clean: LruCache::unbounded(), clean_memory: 0, dirty, totals, has_lost_table: false }
+    /// `stored` are the top tables on the disk.
+    pub fn new(dir: Directory, stored: BTreeSet<TableId>) -> Rows {
+        let (dirty, oversized, totals) = Default::default();
+        let (clean, uncounted) = (LruCache::unbounded(), stored.clone());
+        Rows { dir, clean, clean_memory: 0, dirty, stored, uncounted, oversized, totals, has_lost_table: false }
     }
 
-    fn memory_of(&self, number: u16) -> u64 {
-        self.totals.get(&number).map_or(0, |totals| totals.memory)
+    fn cached(&self, id: TableId) -> Result<&Table, Errno> {
+        self.dirty.get(&id).map(|(table, _)| table).or_else(|| self.clean.peek(&id)).ok_or(Errno::ENOENT)
     }
 
-    /// Takes a table from the clean ones or from the disk. One that is damaged begins anew.
-    fn take(&mut self, number: u16) -> Result<Table, Errno> {
-        if let Some(table) = self.clean.pop(&number) {
-            self.clean_memory -= self.memory_of(number);
-            return Ok(table);
+    fn keep_clean(&mut self, id: TableId, table: Table) {
+        self.oversized.extend(table.is_too_large().then_some(id));
+        self.clean_memory += table.memory();
+        self.clean.put(id, table);
+    }
+
+    fn take_clean(&mut self, id: TableId) -> Option<Table> {
+        self.clean.pop(&id).inspect(|table| self.clean_memory -= table.memory())
+    }
+
+    fn trim_cache(&mut self) {
+        while self.clean_memory > CACHE_BYTES
+            && self.clean.len() > 1
+            && let Some((_, oldest)) = self.clean.pop_lru()
+        {
+            self.clean_memory -= oldest.memory();
         }
-        let name = table_name(number);
-        let mut table = match self.dir.read(&name).map(|bytes| self.dir.decode::<Table>(&name, &bytes)) {
-            Ok(Some(table)) => table,
-            Err(Errno::ENOENT) if self.memory_of(number) == 0 => Table::new(),
-            Err(error) if is_transient(error) => return Err(error),
-            Ok(None) | Err(_) => {
+    }
+
+    /// Makes a table dirty. It begins empty unless it is cached.
+    fn change(&mut self, id: TableId) -> &mut Table {
+        let taken = self.take_clean(id);
+        let (table, has_changed) = self.dirty.entry(id).or_insert_with(|| (taken.unwrap_or_default(), true));
+        *has_changed = true;
+        table
+    }
+
+    /// Passes a table's totals up. All tables above it are cached.
+    fn note_totals(&mut self, mut id: TableId) -> Result<(), Errno> {
+        let mut totals = self.cached(id)?.totals();
+        while let Some(parent) = id.parent() {
+            let table = self.change(parent);
+            table.set_part(id, totals);
+            (id, totals) = (parent, table.totals());
+        }
+        self.uncounted.remove(&id);
+        self.totals.insert(id, totals);
+        Ok(())
+    }
+
+    /// Caches a table whose parent is cached. One that is damaged begins anew.
+    fn load(&mut self, id: TableId) -> Result<(), Errno> {
+        if self.dirty.contains_key(&id) || self.clean.get(&id).is_some() {
+            return Ok(());
+        }
+        let listed = id.parent().map(|parent| self.cached(parent).map(|it| it.part(id))).transpose()?;
+        let has_file = listed.map_or(self.stored.contains(&id), |totals| totals.files > 0);
+        let table = match has_file.then(|| self.dir.read(&id.name()).map(|it| Table::decode(&self.dir, id, &it))) {
+            None => Table::default(),
+            Some(Ok(Some(table))) => table,
+            Some(Err(error)) if is_transient(error) => return Err(error),
+            Some(Ok(None) | Err(_)) => {
                 // Its files will change without intents, so it must never be read again.
-                self.dir.remove(&name)?;
-                self.dir.sync()?;
+                self.dir.remove(&id.name())?;
+                self.dir.sync(id.dir())?;
+                self.stored.remove(&id);
                 self.has_lost_table = true;
-                Table::new()
+                return self.begin_anew(id);
             }
         };
-        table.values_mut().for_each(|row| row.stored_size = row.size);
-        self.totals.insert(number, table.values().map(Totals::of).fold(Totals::default(), Totals::plus));
-        Ok(table)
+        let is_news = listed != Some(table.totals());
+        self.keep_clean(id, table);
+        if is_news { self.note_totals(id) } else { Ok(()) }
     }
 
-    fn keep_clean(&mut self, number: u16, table: Table) -> &Table {
-        self.clean_memory += self.memory_of(number);
-        while self.clean_memory > CACHE_BYTES
-            && let Some((oldest, _)) = self.clean.pop_lru()
-        {
-            self.clean_memory -= self.memory_of(oldest);
-        }
-        self.clean.get_or_insert(number, || table)
+    /// Empties a table that has no dirty parts.
+    fn begin_anew(&mut self, id: TableId) -> Result<(), Errno> {
+        *self.change(id) = Table::default();
+        self.note_totals(id)?;
+        // Its former parts must not come back when it is split again.
+        self.clean.clear();
+        self.clean_memory = 0;
+        Ok(())
     }
 
-    fn table(&mut self, number: u16) -> Result<&Table, Errno> {
-        if self.dirty.contains_key(&number) {
-            return Ok(&self.dirty[&number].0);
+    /// Loads the tables on the way to a file, and returns the one with its row. Stops early before a table that `stops_at`.
+    fn descend(&mut self, gfid: &Gfid, stops_at: impl Fn(&Rows, TableId) -> bool) -> Result<TableId, Errno> {
+        self.trim_cache();
+        let mut id = TableId::top_of(gfid);
+        while !stops_at(self, id) {
+            self.load(id)?;
+            if !self.cached(id)?.is_split() {
+                break;
+            }
+            id = id.part_of(gfid);
         }
-        if self.clean.contains(&number) {
-            return self.clean.get(&number).ok_or(Errno::ENOENT);
-        }
-        let table = self.take(number)?;
-        Ok(self.keep_clean(number, table))
+        Ok(id)
     }
 
-    fn table_to_change(&mut self, number: u16) -> Result<(&mut Table, &mut Totals), Errno> {
-        let taken = if self.dirty.contains_key(&number) { Table::new() } else { self.take(number)? };
-        let (table, has_changed) = self.dirty.entry(number).or_insert((taken, true));
-        *has_changed = true;
-        Ok((table, self.totals.entry(number).or_default()))
+    fn find(&mut self, gfid: &Gfid) -> Result<TableId, Errno> {
+        self.descend(gfid, |_, _| false)
+    }
+
+    /// The next uncached table on the way to a file, below the one that the caller has `read` ahead.
+    pub fn next_uncached(&mut self, gfid: &Gfid, read: Option<TableId>) -> Result<Option<TableId>, Errno> {
+        let id = self.descend(gfid, |rows, id| Some(id) > read && rows.cached(id).is_err())?;
+        Ok(self.cached(id).is_err().then_some(id))
+    }
+
+    /// The table with a file's row.
+    pub fn table_of(&mut self, gfid: &Gfid) -> Result<(TableId, &Table), Errno> {
+        let id = self.find(gfid)?;
+        Ok((id, self.cached(id)?))
     }
 
     pub fn get(&mut self, gfid: &Gfid) -> Result<Option<&Row>, Errno> {
-        Ok(self.table(table_of(gfid))?.get(&gfid.0))
+        Ok(self.table_of(gfid)?.1.rows().get(&gfid.0))
     }
 
     /// Changes a row, or a new empty one.
     pub fn update(&mut self, gfid: &Gfid, change: impl FnOnce(&mut Row)) -> Result<(), Errno> {
-        let (table, totals) = self.table_to_change(table_of(gfid))?;
-        let before = table.get(&gfid.0).map(Totals::of).unwrap_or_default();
-        let row = table.entry(gfid.0).or_default();
-        change(row);
-        *totals = totals.minus(before).plus(Totals::of(row));
-        Ok(())
+        let id = self.find(gfid)?;
+        self.change(id).update(gfid, change);
+        self.note_totals(id)
     }
 
     pub fn remove(&mut self, gfid: &Gfid) -> Result<Option<Row>, Errno> {
-        if self.get(gfid)?.is_none() {
-            return Ok(None);
+        let id = self.find(gfid)?;
+        let row = self.change(id).remove(gfid);
+        self.note_totals(id).map(|()| row)
+    }
+
+    /// Drops the rows of a table, or of the one that was being split into it. Call it before anything else, in ID order.
+    pub fn discard(&mut self, table: TableId) -> Result<(), Errno> {
+        let id = self.descend(&table.first(), |_, id| id == table)?;
+        self.begin_anew(id)
+    }
+
+    /// Up to `max` wanted files of one table from a gfid on, and where further ones may begin. Skips uncounted tables.
+    pub fn list(
+        &mut self,
+        from: &Gfid,
+        max: usize,
+        is_wanted: fn(Totals) -> bool,
+    ) -> Result<(Vec<Gfid>, Option<Gfid>), Errno> {
+        let mut id = self.find(from)?;
+        let rows = self.cached(id)?.rows().range(from.0..);
+        let mut wanted = rows.filter(|(_, row)| is_wanted(Totals::of(row))).map(|(gfid, _)| Gfid(*gfid));
+        let (files, mut next) = (wanted.by_ref().take(max).collect(), wanted.next());
+        while let (None, Some(parent)) = (next, id.parent()) {
+            let table = self.cached(parent)?;
+            next = parent.parts().find(|part| *part > id && is_wanted(table.part(*part))).map(TableId::first);
+            id = parent;
         }
-        let (table, totals) = self.table_to_change(table_of(gfid))?;
-        Ok(table.remove(&gfid.0).inspect(|row| *totals = totals.minus(Totals::of(row))))
+        let later = || self.totals.range(id..).find(|(top, totals)| **top > id && is_wanted(**totals));
+        Ok((files, next.or_else(|| later().map(|(top, _)| top.first()))))
     }
 
-    /// The files of a table whose rows are wanted.
-    pub fn files(&mut self, number: u16, is_wanted: fn(&Row) -> bool) -> Result<Vec<Gfid>, Errno> {
-        Ok(self.table(number)?.iter().filter(|(_, row)| is_wanted(row)).map(|(gfid, _)| Gfid(*gfid)).collect())
+    /// A top table that `totals` does not include yet.
+    pub fn uncounted(&self) -> Option<TableId> {
+        self.uncounted.first().copied()
     }
 
-    /// The tables whose totals are wanted, among those that have been loaded.
-    pub fn tables(&self, is_wanted: fn(&Totals) -> bool) -> Vec<u16> {
-        self.totals.iter().filter(|(_, totals)| is_wanted(totals)).map(|(number, _)| *number).collect()
+    /// Adds a top table to the totals.
+    pub fn count(&mut self, top: TableId) -> Result<(), Errno> {
+        self.trim_cache();
+        self.load(top)
+    }
+
+    /// A table that may have been stored before tables could be split.
+    pub fn oversized(&self) -> Option<TableId> {
+        self.oversized.first().copied()
+    }
+
+    /// Has the next checkpoint split such a table.
+    pub fn queue_split(&mut self, table: TableId) -> Result<(), Errno> {
+        let id = self.find(&table.first())?;
+        self.oversized.remove(&table);
+        self.change(id);
+        self.note_totals(id)
+    }
+
+    /// The number of top tables that have a file, without those that the last snapshot deletes.
+    pub fn stored_count(&self) -> usize {
+        self.stored.len()
     }
 
     pub fn totals(&self) -> Totals {
-        self.totals.values().copied().fold(Totals::default(), Totals::plus)
+        Totals::sum(self.totals.values().copied())
     }
 
     pub fn dirty_memory(&self) -> u64 {
-        self.dirty.keys().map(|number| self.memory_of(*number)).sum()
+        self.dirty.values().map(|(table, _)| table.memory()).sum()
     }
 
     /// Whether a table was found missing or damaged since the last call.
@@ -229,27 +238,41 @@ impl Rows {
         std::mem::take(&mut self.has_lost_table)
     }
 
-    /// Encodes the changed tables for a checkpoint.
-    pub fn snapshot(&mut self) -> Result<Vec<Encoded>, Errno> {
+    /// Encodes the changed tables for a checkpoint, in the order of their IDs.
+    pub fn snapshot(&mut self, may_split: bool) -> Result<Vec<Encoded>, Errno> {
+        let mut unchecked: Vec<TableId> = self.dirty.keys().copied().filter(|_| may_split).collect();
+        while let Some(id) = unchecked.pop() {
+            self.oversized.remove(&id);
+            if self.cached(id)?.is_too_large() {
+                for (part, table) in self.change(id).split(id) {
+                    *self.change(part) = table;
+                    unchecked.push(part);
+                }
+            }
+        }
         let mut encoded = Vec::new();
-        for (number, (table, has_changed)) in &mut self.dirty {
+        for (id, (table, has_changed)) in &mut self.dirty {
             *has_changed = false;
-            table.values_mut().for_each(|row| row.stored_size = row.size);
-            let bytes = (!table.is_empty()).then(|| self.dir.encode(&table_name(*number), &*table));
-            encoded.push((*number, bytes.transpose()?));
+            encoded.push((*id, table.snapshot(&self.dir, *id)?));
+            if table.totals().files == 0 {
+                self.stored.remove(id);
+            }
         }
         Ok(encoded)
     }
 
     /// The last snapshot is on the disk.
-    pub fn note_stored(&mut self) {
-        for (number, (table, has_changed)) in std::mem::take(&mut self.dirty) {
+    pub fn note_stored(&mut self, snapshot: &[Encoded]) {
+        let tops = snapshot.iter().filter(|(id, bytes)| id.parent().is_none() && bytes.is_some());
+        self.stored.extend(tops.map(|(id, _)| *id));
+        for (id, (table, has_changed)) in std::mem::take(&mut self.dirty) {
             if has_changed {
-                self.dirty.insert(number, (table, true));
+                self.dirty.insert(id, (table, true));
             } else {
-                self.keep_clean(number, table);
+                self.keep_clean(id, table);
             }
         }
+        self.trim_cache();
     }
 }
 
@@ -260,23 +283,24 @@ mod tests {
 
     #[test]
     fn rows_take_little_space_and_bounded_memory() {
-        const TABLES: u16 = 300;
+        const TABLES: u16 = 30;
         let scratch = tempfile::tempdir().unwrap();
         let dir = Directory { dot: File::open(scratch.path()).unwrap().into(), id: 1 };
         dir.make_dir("").unwrap();
         let gfid = |table: u16, index: u128| Gfid((u128::from(table) << 114 | index).to_be_bytes());
-        let mut rows = Rows::new(dir.clone());
+        let mut rows = Rows::new(dir.clone(), BTreeSet::new());
         for table in 0..TABLES {
-            for index in 0..512 {
+            for index in 0..16 {
                 rows.update(&gfid(table, index), |row| (row.size, row.head) = (16_384, vec![[9; 4]; 4])).unwrap();
             }
-            let bytes = rows.snapshot().unwrap().remove(0).1.unwrap();
-            assert_eq!(bytes.len() / 512, 42);
-            dir.write(&table_name(table), 0, &bytes).unwrap();
-            rows.note_stored();
+            let snapshot = rows.snapshot(false).unwrap();
+            let bytes = snapshot[0].1.as_ref().unwrap();
+            assert_eq!(bytes.len() / 16, 42);
+            dir.write(&TableId::top(table).name(), 0, bytes).unwrap();
+            rows.note_stored(&snapshot);
         }
-        assert!(rows.clean_memory <= CACHE_BYTES && !rows.clean.contains(&0));
+        assert!(rows.clean_memory <= CACHE_BYTES && !rows.clean.contains(&TableId::top(0)));
         assert_eq!(rows.get(&gfid(0, 5)).unwrap().unwrap().stored_size, 16_384);
-        assert_eq!(rows.totals().files, u64::from(TABLES) * 512);
+        assert_eq!(rows.totals().files, u64::from(TABLES) * 16);
     }
 }

@@ -6,7 +6,7 @@
 
 use super::directory::{Directory, SEAL_BYTES};
 use super::pieces::{ALL, PIECE_BYTES, Sum, UNKNOWN, ZEROS, only};
-use super::rows::Row;
+use super::table::Row;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use lru::LruCache;

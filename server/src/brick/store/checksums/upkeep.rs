@@ -2,27 +2,29 @@
 //!
 //! ```text
 //! checkpoint: encode the changed tables ─▶ write them and the changed pages ─▶ flush the file system
-//!             ─▶ rename the tables into place ─▶ sync the directory ─▶ retire intents
+//!             ─▶ rename the tables into place ─▶ delete the empty ones ─▶ retire intents
 //! ```
 //!
-//! The flush precedes the renames, so a stored row never describes data that a power loss can still take.
+//! The flush precedes the renames, so a stored row never describes data that a power loss can still take. A part is
+//! durably in place before its parent, which could otherwise refer to the remains of an interrupted split.
 
-use super::directory::{Directory, LEDGER, is_transient};
-use super::ledger::{Ledger, UNFINISHED};
-use super::rows::{CACHE_BYTES, Encoded, table_name};
+use super::directory::{Directory, LEDGER, UNFINISHED, is_transient};
+use super::ledger::Ledger;
+use super::rows::{DIRTY_BYTES, Encoded};
+use super::table::PARTS_DIR;
 use super::{Checksums, Mode, backlog, lock};
 use crate::brick::store::files::Flush;
 use crate::brick::store::fs;
 use crate::brick::store::posix::errno;
 use brickfs_common::errno::Errno;
-use rustix::fs::AtFlags;
+use rustix::fs::{AtFlags, OFlags};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// An unused intent outlasts so many periodic checkpoints, so a file that is overwritten regularly needs no further sync.
 const INTENT_PERIODS: u64 = 3;
 /// A ledger that cannot store so many bytes of changed rows is given up.
-const DIRTY_BYTES_MAX: u64 = 3 * CACHE_BYTES;
+const DIRTY_BYTES_MAX: u64 = 3 * DIRTY_BYTES;
 
 /// Whether a round of upkeep ends with a checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,16 +64,24 @@ impl Checksums {
             return self.lock().note_problem("cannot be created", error);
         }
         let dirty_memory = || self.with(|ledger| ledger.rows.dirty_memory()).unwrap_or(0);
-        if dirty_memory() < CACHE_BYTES {
-            backlog::work(self, Instant::now() + budget);
-        }
-        if checkpoint == Checkpoint::IfLarge && dirty_memory() < CACHE_BYTES {
+        let begun = Instant::now();
+        while begun.elapsed() < budget && backlog::work(self).is_ok_and(|it| !it.is_done && !it.must_wait) {}
+        if checkpoint == Checkpoint::IfLarge && dirty_memory() < DIRTY_BYTES {
             return;
         }
         match self.checkpoint(checkpoint, flush) {
             Ok(()) => self.lock().problem = None,
             Err(error) if dirty_memory() > DIRTY_BYTES_MAX => self.lock().give_up(error),
             Err(error) => self.lock().note_problem("cannot be saved", error),
+        }
+    }
+
+    /// Allows the stored forms that release 0.3.0 cannot read.
+    pub fn allow_extended_forms(&self) {
+        let mut slot = self.lock();
+        slot.may_extend = true;
+        if let Mode::On(ledger) = &mut slot.mode {
+            ledger.header.state.is_extended = true;
         }
     }
 
@@ -98,6 +108,7 @@ impl Checksums {
     /// Stores everything before the brick is closed.
     pub(in crate::brick::store) fn shut_down(&self, flush: Flush) {
         let _turn = lock(&self.0.upkeep);
+        backlog::finish_visits(self);
         if self.checkpoint(Checkpoint::Complete, flush).is_ok() {
             self.run(Ledger::deactivate).ok();
         }
@@ -121,6 +132,7 @@ impl Checksums {
         if matches!(slot.mode, Mode::Off) {
             ledger.header.state.marks = std::mem::take(&mut slot.kept);
             ledger.header.state.wrong_sizes = std::mem::take(&mut slot.kept_sizes);
+            ledger.header.state.is_extended = slot.may_extend;
             slot.mode = Mode::On(Box::new(ledger));
         }
         Ok(())
@@ -132,18 +144,15 @@ impl Checksums {
     }
 
     fn checkpoint(&self, checkpoint: Checkpoint, flush: Flush) -> Result<(), Errno> {
-        let (dir, tables, pages) = self.step(|ledger| {
-            ledger.activate()?;
-            ledger.begin_period();
-            Ok((ledger.dir.clone(), ledger.rows.snapshot()?, ledger.sums.dirty_pages()))
-        })?;
+        let (dir, tables, pages) =
+            self.step(|ledger| Ok((ledger.dir.clone(), ledger.begin_checkpoint()?, ledger.sums.dirty_pages())))?;
         pages.into_iter().try_for_each(|page| self.step(|ledger| ledger.sums.write_page(page)))?;
         if !tables.is_empty() {
             self.store_tables(&dir, &tables, flush)?;
         }
         let is_complete = checkpoint == Checkpoint::Complete;
         let header = self.step(|ledger| {
-            ledger.note_checkpoint(if is_complete { 0 } else { INTENT_PERIODS })?;
+            ledger.end_checkpoint(&tables, if is_complete { 0 } else { INTENT_PERIODS })?;
             ledger.header.write_changes()
         })?;
         if is_complete { Ok(header.sync_data()?) } else { Ok(()) }
@@ -152,20 +161,27 @@ impl Checksums {
     fn store_tables(&self, dir: &Directory, tables: &[Encoded], flush: Flush) -> Result<(), Errno> {
         // The brick may be closed and opened again meanwhile, so each checkpoint has its own names.
         let attempt = fs::random(&dir.dot) as u32;
-        let unfinished = |table: &u16| format!("{table:04x}-{attempt:08x}{UNFINISHED}");
+        let mut written = Vec::new();
+        for (index, (id, bytes)) in tables.iter().enumerate().rev() {
+            written.extend(bytes.as_ref().map(|bytes| (*id, format!("{index}-{attempt:08x}{UNFINISHED}"), bytes)));
+        }
         let store = || {
-            for (table, bytes) in tables {
-                bytes.iter().try_for_each(|bytes| dir.write(&unfinished(table), 0, bytes).map(drop))?;
+            if written.first().is_some_and(|(deepest, ..)| deepest.parent().is_some()) {
+                self.step(|_| dir.open(PARTS_DIR, OFlags::DIRECTORY).map(drop).or_else(|_| dir.make_dir(PARTS_DIR)))?;
             }
+            written.iter().try_for_each(|(_, name, bytes)| dir.write(name, 0, bytes).map(drop))?;
             flush()?;
-            for (table, bytes) in tables {
-                self.step(|_| match bytes {
-                    Some(_) => dir.rename(&unfinished(table), &table_name(*table)),
-                    None => dir.remove(&table_name(*table)),
-                })?;
+            for level in written.chunk_by(|one, next| one.0.is_as_deep_as(next.0)) {
+                level.iter().try_for_each(|(id, name, _)| self.step(|_| dir.rename(name, &id.name())))?;
+                if level[0].0.parent().is_some() {
+                    dir.sync(PARTS_DIR)?;
+                }
             }
-            dir.sync()
+            // An empty part that a power loss brings back is not listed in its parent.
+            let mut empty = tables.iter().filter(|(_, bytes)| bytes.is_none());
+            empty.try_for_each(|(id, _)| self.step(|_| dir.remove(&id.name())))?;
+            dir.sync(".")
         };
-        store().inspect_err(|_| tables.iter().for_each(|(table, _)| _ = dir.remove(&unfinished(table))))
+        store().inspect_err(|_| written.iter().for_each(|(_, name, _)| _ = dir.remove(name)))
     }
 }

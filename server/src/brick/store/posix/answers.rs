@@ -68,9 +68,8 @@ impl WritableStore for PosixStore {
         self.doubt_usage();
         let dir = self.dir(parent)?;
         self.make_bucket(gfid)?;
-        apply::unless(fs::linkat(&dir, name, &self.handles, handle_path(gfid)), rustix::io::Errno::EXIST)?;
-        self.checksums.revisit(gfid);
-        Ok(())
+        let link = || fs::linkat(&dir, name, &self.handles, handle_path(gfid));
+        apply::unless(self.checksums.relink(gfid, link), rustix::io::Errno::EXIST)
     }
 
     fn drop_dir_handle(&mut self, gfid: &Gfid) -> Result<(), Errno> {
@@ -90,8 +89,7 @@ impl WritableStore for PosixStore {
         self.files.pop(gfid);
         self.metas.pop(gfid);
         let (dir, path) = parts::orphan_place(self, gfid);
-        apply::unless(unlink_last(dir, &path), rustix::io::Errno::NOENT)?;
-        self.checksums.note_deleted(gfid);
+        self.checksums.delete(gfid, || apply::unless(unlink_last(dir, &path), rustix::io::Errno::NOENT))?;
         self.orphaned.remove(gfid);
         self.striped_orphans.remove(gfid);
         Ok(())

@@ -336,7 +336,7 @@ impl PosixStore {
             Rest::Gone => {
                 self.files.pop(gfid);
                 self.metas.pop(gfid);
-                unless(unlink_last(&self.handles, &path).map(|()| self.checksums.note_deleted(gfid)), Sys::NOENT)
+                unless(self.checksums.delete(gfid, || unlink_last(&self.handles, &path)), Sys::NOENT)
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Good data never looks damaged, whatever happens to the process, the disk or the ledger.
 
-use super::{Brick, FILE, REGION_BYTES, REGIONS, UNLIMITED};
+use super::{Brick, FILE, REGION_BYTES, REGIONS, UNLIMITED, nth};
 use crate::brick::records::effect::Step;
 use crate::brick::sim::disk::{Failure, take_marks};
 use crate::brick::sim::mistakes::Mistake;
@@ -62,7 +62,11 @@ fn keep_up(brick: &mut Brick, gfid: Gfid, rng: &mut Rng) {
 }
 
 fn ledger_files(brick: &Brick) -> Vec<PathBuf> {
-    let entries = ["ledger", "ledger/07"].into_iter().flat_map(|dir| fs::read_dir(brick.own(dir))).flatten().flatten();
+    let entries = ["ledger", "ledger/07", "ledger/parts"]
+        .into_iter()
+        .flat_map(|dir| fs::read_dir(brick.own(dir)))
+        .flatten()
+        .flatten();
     entries.filter(|(_, kind)| kind.is_file()).map(|(path, _)| path).collect()
 }
 
@@ -83,9 +87,12 @@ fn crash(brick: &mut Brick, rng: &mut Rng) {
 
 /// Plays a random history without damage, and returns whether the brick reported some.
 fn raises_false_alarm(seed: u64) -> bool {
-    let (mut brick, rng) = (Brick::with_file(0), &mut Rng::new(seed));
-    let files =
-        Vec::from_iter((0..rng.pick(&[1, 2, 7])).map(|n| Gfid((u128::from_be_bytes(FILE.0) + n).to_be_bytes())));
+    let rng = &mut Rng::new(seed);
+    let count = rng.pick(&[1, 2, 7, 20]);
+    let brick = if rng.is_one_in(3) { Brick::before_upgrade(0) } else { Brick::new(0) };
+    let (mut brick, files) = (brick.with_small_files(count), Vec::from_iter((0..count).map(nth)));
+    REGIONS.iter().for_each(|offset| brick.write(FILE, *offset, &[1; REGION_BYTES]).unwrap());
+    brick.sync();
     for _ in 0..150 {
         match rng.below(100) {
             0 => brick.checksums().turn_off(),
@@ -93,13 +100,19 @@ fn raises_false_alarm(seed: u64) -> bool {
                 brick.store.note_clean();
                 crash(&mut brick, rng);
             }
-            2 => ledger_files(&brick).iter().skip(rng.below(5)).take(1).for_each(|it| _ = spoil(it, rng.below(3))),
+            2 => ledger_files(&brick)
+                .iter()
+                .skip(rng.below(files.len() + 4))
+                .take(1)
+                .for_each(|it| _ = spoil(it, rng.below(3))),
             3..=6 => brick.disks.lock().fill(0, rng.pick(&[None, None, None, Some(0), Some(8192)])),
             7..=10 => crash(&mut brick, rng),
             11..=16 => brick.disks.lock().process.die_after(rng.below(20) as u64),
             17..=32 => keep_up(&mut brick, rng.pick(&files), rng),
             33..=52 => _ = brick.read(rng.pick(&files), rng.pick(&REGIONS), 2 * REGION_BYTES),
-            53..=55 => _ = brick.checksums().ask_to_change(&rng.pick(&files), 0),
+            53..=55 => _ = brick.checksums().ask_to_change(&rng.pick(&files), 0..any_offset(rng)),
+            57..=59 => _ = brick.checksums().work(),
+            60..=62 => brick.checksums().allow_extended_forms(),
             56 => brick.checksums().store_intents(),
             _ => _ = change(&mut brick, &files, rng),
         }
@@ -109,10 +122,15 @@ fn raises_false_alarm(seed: u64) -> bool {
     }
     brick.disks.lock().fill(0, None);
     crash(&mut brick, rng);
-    files.iter().for_each(|gfid| drop(brick.checksums().verify(gfid, 0..u64::MAX).unwrap()));
+    let verify = || files.iter().for_each(|gfid| drop(brick.checksums().verify(gfid, 0..u64::MAX).unwrap()));
+    // A read gives a file its row, and would hide one that the recovery has missed.
+    if rng.is_one_in(2) {
+        verify();
+    }
     brick.sync();
-    let bytes: u64 = files.iter().filter_map(|gfid| brick.store.attr(gfid).ok()).map(|attr| attr.size).sum();
     let status = brick.checksums().status();
+    verify();
+    let bytes: u64 = files.iter().filter_map(|gfid| brick.store.attr(gfid).ok()).map(|attr| attr.size).sum();
     assert_eq!((status.data_bytes, status.covered_bytes, status.problem), (bytes, bytes, None), "seed {seed}");
     !take_marks().is_empty()
 }
@@ -195,32 +213,32 @@ fn a_power_loss_keeps_the_checksums_of_a_file_that_only_grew_since_the_sync() {
 #[test]
 fn an_overwrite_whose_intent_was_stored_in_advance_syncs_nothing() {
     let mut brick = Brick::with_file(0);
-    assert!(brick.checksums().ask_to_change(&FILE, 1 << 30) && !brick.checksums().ask_to_change(&FILE, 0));
+    assert!(brick.checksums().ask_to_change(&FILE, 1 << 30..1 << 31) && !brick.checksums().ask_to_change(&FILE, 0..1));
     brick.checksums().store_intents();
     brick.disks.lock().fail(0, Some(Failure::Syncs));
-    assert!(brick.checksums().ask_to_change(&FILE, 0) && brick.write(FILE, 0, b"new").is_ok());
+    assert!(brick.checksums().ask_to_change(&FILE, 0..1) && brick.write(FILE, 0, b"new").is_ok());
 }
 
 #[test]
 fn a_sync_of_the_header_does_not_count_for_a_later_intent() {
     let brick = Brick::with_file(0);
     let copy = brick.checksums().with(|ledger| ledger.header.begin_save().unwrap()).unwrap();
-    assert!(!brick.checksums().ask_to_change(&FILE, 0));
+    assert!(!brick.checksums().ask_to_change(&FILE, 0..1));
     brick.checksums().with(|ledger| ledger.header.end_save(copy).unwrap());
-    assert!(!brick.checksums().ask_to_change(&FILE, 0));
+    assert!(!brick.checksums().ask_to_change(&FILE, 0..1));
 }
 
 #[test]
 fn upkeep_does_not_overwrite_a_header_whose_intents_are_being_synced() {
     let brick = Brick::with_file(0);
-    assert!(!brick.checksums().ask_to_change(&FILE, 0));
+    assert!(!brick.checksums().ask_to_change(&FILE, 0..1));
     brick.checksums().with(|ledger| {
         let copy = ledger.header.begin_save().unwrap();
-        ledger.intend(&Gfid([9; 16]));
+        ledger.intend(&Gfid([9; 16]), 0..1).unwrap();
         ledger.header.write_changes().unwrap();
         ledger.header.end_save(copy).unwrap();
     });
-    assert!(brick.checksums().is_on() && brick.checksums().ask_to_change(&FILE, 0));
+    assert!(brick.checksums().is_on() && brick.checksums().ask_to_change(&FILE, 0..1));
 }
 
 #[test]

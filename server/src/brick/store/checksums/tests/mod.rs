@@ -2,14 +2,16 @@
 
 mod bad_blocks;
 mod clones;
+mod costs;
 mod crashes;
 mod damage;
+mod forms;
 
 use super::sums::{HEAD_PIECES, PAGE_PIECES};
 use super::{Checkpoint, Checksums, PIECE_BYTES};
 use crate::brick::records::effect::{Stamp, Step};
 use crate::brick::records::handover::HandoverStep;
-use crate::brick::sim::disk::{SharedDisks, brick_path};
+use crate::brick::sim::disk::{Counts, SharedDisks, brick_path};
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise};
@@ -39,6 +41,11 @@ struct Brick {
     store: PosixStore,
 }
 
+/// Files that are spread evenly over one bucket of handles, as those that are created together.
+fn nth(index: u32) -> Gfid {
+    Gfid((u128::from_be_bytes(FILE.0) ^ (u128::from(index.reverse_bits()) << 80)).to_be_bytes())
+}
+
 fn open(path: &Path) -> PosixStore {
     let (log, _) = EffectLog::open(&path.join(DOT_DIR).join("log")).unwrap();
     PosixStore::open(path, SET, log, Default::default()).unwrap()
@@ -47,6 +54,13 @@ fn open(path: &Path) -> PosixStore {
 impl Brick {
     /// An empty brick without a ledger.
     fn new(node: usize) -> Brick {
+        let brick = Brick::before_upgrade(node);
+        brick.checksums().allow_extended_forms();
+        brick
+    }
+
+    /// The same in a cluster that still has nodes of release 0.3.0.
+    fn before_upgrade(node: usize) -> Brick {
         let (disks, path) = (SharedDisks::new(node, 0, Default::default), brick_path(node, 0));
         disks.lock().mount(SET, 0);
         let identity = BrickIdentity {
@@ -70,6 +84,19 @@ impl Brick {
         REGIONS.iter().for_each(|offset| brick.write(FILE, *offset, &[1; REGION_BYTES]).unwrap());
         brick.sync();
         brick
+    }
+
+    /// Adds small files that share a top table, and stores their checksums.
+    fn with_small_files(mut self, count: u32) -> Brick {
+        self.sync();
+        (0..count).for_each(|it| self.create(nth(it)).and_then(|()| self.write(nth(it), 0, b"data")).unwrap());
+        self.sync();
+        self
+    }
+
+    /// What the disk has done since the last call.
+    fn take_counts(&self) -> Counts {
+        std::mem::take(&mut self.disks.lock().counts)
     }
 
     fn checksums(&self) -> &Checksums {

@@ -37,7 +37,7 @@ pub(super) fn put_damaged_aside(store: &mut PosixStore, gfid: &Gfid) -> Result<(
             store.metas.pop(gfid);
             let (bucket, name) = path.rsplit_once('/').ok_or(Errno::EIO)?;
             let bucket = open_dir(&store.handles, bucket.as_bytes())?;
-            put_aside(store, &bucket, name.as_bytes(), &problem)
+            store.checksums.clone().delete(gfid, || put_aside(store, &bucket, name.as_bytes(), &problem))
         }
         _ => Ok(()),
     }

@@ -91,7 +91,8 @@ fn stage_file(
     let path = proc_path(&store.tmp, name.as_bytes());
     fs::lsetxattr(path, META_XATTR, &store.stored_meta(&meta)).map_err(errno)?;
     // A crash in the middle of an earlier departure or heal can leave a handle without a name.
-    unless(fs::unlinkat(&store.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT)?;
+    let unlink = || unless(fs::unlinkat(&store.handles, handle_path(&gfid), AtFlags::empty()), Sys::NOENT);
+    store.checksums.delete(&gfid, unlink)?;
     store.files.pop(&gfid);
     parts::unfile(store, &gfid)?;
     store.orphaned.insert(gfid);

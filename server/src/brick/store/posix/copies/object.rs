@@ -340,8 +340,7 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
     store.files.pop(gfid);
     store.metas.pop(gfid);
     let (dir, name) = if is_orphan { parts::orphan_place(store, gfid) } else { (&store.handles, handle_path(gfid)) };
-    unless(unlink_last(dir, &name), Sys::NOENT)?;
-    store.checksums.note_deleted(gfid);
+    store.checksums.delete(gfid, || unless(unlink_last(dir, &name), Sys::NOENT))?;
     store.orphaned.remove(gfid);
     Ok(())
 }

@@ -231,8 +231,8 @@ pub(super) fn take_out_physical(store: &mut PosixStore, dir: &File, name: &[u8])
         && fs::lgetxattr(&path[..], GONE_XATTR, &mut no_bytes[..]).is_err()
     {
         store.make_bucket(&meta.gfid)?;
-        fs::linkat(dir, name, &store.handles, handle_path(&meta.gfid)).map_err(errno)?;
-        store.checksums.revisit(&meta.gfid);
+        let link = || fs::linkat(dir, name, &store.handles, handle_path(&meta.gfid));
+        store.checksums.relink(&meta.gfid, link).map_err(errno)?;
     }
     store.seen.clear();
     unless(fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)
