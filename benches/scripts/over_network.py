@@ -181,6 +181,13 @@ def seaweedfs(lab: Lab) -> str:
     )
 
 
+def start_brickd(lab: Lab, server: int) -> None:
+    lab.daemon(
+        f"{on(server)} {lab.programs}/brickd --state {lab.work}/state{server} --socket {lab.work}/s{server}.sock "
+        f"--node-name s{server} --advertise {ip(server)}:24180"
+    )
+
+
 def brickfs(lab: Lab) -> str:
     work = lab.work
 
@@ -188,10 +195,7 @@ def brickfs(lab: Lab) -> str:
         return f"{on(server)} {lab.programs}/brickctl --socket {work}/s{server}.sock"
 
     for s in lab.servers:
-        lab.daemon(
-            f"{on(s)} {lab.programs}/brickd --state {work}/state{s} --socket {work}/s{s}.sock --node-name s{s} "
-            f"--advertise {ip(s)}:24180"
-        )
+        start_brickd(lab, s)
     for s in lab.servers:
         eventually(f"{ctl(s)} volume list")
     for s in lab.servers[1:]:
