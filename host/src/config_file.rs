@@ -26,6 +26,8 @@ pub const SERVER_KEYS: &[&str] = &[
     "certificate_life_s",
     "metrics",
     "max_protocol",
+    "max_connections",
+    "max_client_mounts",
 ];
 /// The keys of `client.toml`.
 pub const CLIENT_KEYS: &[&str] = &["volume", "socket"];

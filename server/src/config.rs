@@ -4,6 +4,7 @@
 use crate::manager::CERTIFICATE_LIFE_S;
 use crate::manager::peers::protocol;
 use crate::metrics::parse_setting;
+use crate::security::accept::Limits;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::address::{DEFAULT_PORT, parse_address};
 use brickfs_common::cluster::state::{ADDRESSES_MAX, NodeRole};
@@ -76,6 +77,12 @@ struct Args {
     /// a rollback possible [default: the newest]
     #[arg(long, value_name = "N")]
     max_protocol: Option<u32>,
+    /// Most network connections, of which remote mounts get seven eighths, one each [default: 1024]
+    #[arg(long, value_name = "N")]
+    max_connections: Option<usize>,
+    /// Most mounts that use the same client bundle [default: 16]
+    #[arg(long, value_name = "N")]
+    max_client_mounts: Option<usize>,
     /// Configuration file; its keys and values are spelled like these flags, as in node-name = "n1"
     /// [default: /etc/brickfs/brickd.toml if it exists]
     #[arg(long, value_name = "TOML")]
@@ -88,6 +95,9 @@ struct Args {
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
 }
+
+/// The highest value of `max_connections` and `max_client_mounts`.
+const CONNECTIONS_MAX: usize = 65_536;
 
 /// For each key that was taken from the configuration file, the place where it is written.
 #[derive(Default)]
@@ -137,11 +147,20 @@ pub struct Config {
     pub metrics: Option<SocketAddr>,
     /// The peer protocol versions that this node speaks.
     pub protocol: Versions,
+    /// Most network connections.
+    pub max_connections: usize,
+    /// Most mounts of one remote client.
+    pub max_client_mounts: usize,
     /// Exit once the settings are checked.
     pub is_check_only: bool,
 }
 
 impl Config {
+    /// The limits on network connections.
+    pub fn limits(&self) -> Limits {
+        Limits { connections_max: self.max_connections, of_client_max: self.max_client_mounts, ..Limits::default() }
+    }
+
     /// Reads command line and file. Ends the process for `--help` and bad usage.
     pub fn load() -> anyhow::Result<Config> {
         brickfs_packaging::write_manual_if_asked::<Args>(8);
@@ -179,6 +198,8 @@ fn apply(args: &mut Args, setting: &Setting) -> anyhow::Result<bool> {
         "certificate_life_s" => fill(&mut args.certificate_life_s, setting.parse(parse_seconds)?),
         "metrics" => fill(&mut args.metrics, setting.text()?),
         "max_protocol" => fill(&mut args.max_protocol, setting.parse(number)?),
+        "max_connections" => fill(&mut args.max_connections, setting.parse(number)?),
+        "max_client_mounts" => fill(&mut args.max_client_mounts, setting.parse(number)?),
         "witness" => {
             args.witness |= setting.parse(parse_switch)?;
             true
@@ -222,6 +243,8 @@ fn merge(mut args: Args, file: &[Setting]) -> anyhow::Result<Config> {
         log: args.log.unwrap_or_else(|| DEFAULT_LOG.to_owned()),
         poll: args.poll.unwrap_or(true),
         nice: args.nice,
+        max_connections: args.max_connections.unwrap_or(Limits::default().connections_max),
+        max_client_mounts: args.max_client_mounts.unwrap_or(Limits::default().of_client_max),
         is_check_only: args.check_config,
     };
     check(&config, &places)?;
@@ -232,6 +255,13 @@ fn check(config: &Config, places: &Places) -> anyhow::Result<()> {
     let refuse = |key: &str, text: String| places.locate(key, Err(anyhow!(text)));
     if let Some(nice) = config.nice.filter(|nice| !NICE.contains(nice)) {
         return refuse("nice", format!("nice must be from {} to {}, not {nice}", NICE.start(), NICE.end()));
+    }
+    for (key, value, min) in
+        [("max_connections", config.max_connections, 256), ("max_client_mounts", config.max_client_mounts, 1)]
+    {
+        if !(min..=CONNECTIONS_MAX).contains(&value) {
+            return refuse(key, format!("{key} must be from {min} to {CONNECTIONS_MAX}, not {value}"));
+        }
     }
     let (life_s, range) = (config.certificate_life.as_secs(), CERTIFICATE_LIFE_RANGE_S);
     if !range.contains(&life_s) {

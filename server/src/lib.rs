@@ -28,7 +28,7 @@ use manager::peers::door::without_lines;
 use manager::peers::protocol::alpn_names;
 use manager::peers::service::cluster_service;
 use manager::startup::{self, Opened, Settings};
-use security::accept::{Limits, incoming};
+use security::accept::incoming;
 use security::audit::{Audit, Entry};
 use security::layer::RulesLayer;
 use security::rules::Line;
@@ -205,7 +205,8 @@ async fn serve(
     let end = await_end(signals, node.rejoined(), manager.clone(), bricks_are_served.subscribe());
     let catch_up = catch_up_of(&manager, bricks_are_served.subscribe());
     let (grants, audit) = (node.grants.clone(), node.audit.clone());
-    let fops = brick::session::fops_service(host.clone(), catch_up, activity.clone(), grants, audit);
+    let fops =
+        brick::session::fops_service(host.clone(), catch_up, activity.clone(), grants, audit, config.max_client_mounts);
     let server = || {
         Server::builder()
             .max_frame_size(Some(FRAME_MAX_BYTES))
@@ -219,7 +220,7 @@ async fn serve(
         Some(address) => {
             let names = Line::ALL.map(|line| alpn_names(line, config.protocol)).concat();
             let tls = ServerTls::new(&node.credentials)?.with_protocols(names.iter().map(Vec::as_slice));
-            let incoming = incoming(listen_tcp(address)?, tls, Limits::default(), refused_by(&node.audit));
+            let incoming = incoming(listen_tcp(address)?, tls, config.limits(), refused_by(&node.audit));
             let incoming = without_lines(incoming, node.clone(), host.clone(), activity);
             let router = server()
                 .max_concurrent_streams(Some(STREAMS_MAX))

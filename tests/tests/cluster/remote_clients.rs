@@ -301,3 +301,18 @@ fn an_administrator_runs_brickctl_from_elsewhere() {
         })
     });
 }
+
+#[test]
+fn a_setting_limits_the_mounts_of_one_bundle() {
+    case(brickfs_tests::needs::MOUNT, |case| {
+        let dir = case.in_memory()?;
+        let mut nodes = brickfs_tests::nodes::Nodes::none(&dir)?;
+        nodes.add(&["--max-client-mounts", "34"])?;
+        let site = Site { nodes, dir };
+        site.make_volume(VOLUME, 1)?;
+        let machine = site.add(1, "shared", &[])?;
+        let mounts = (0..34).map(|number| site.mount(&machine, None, &format!("m{number}")));
+        let _mounts = mounts.collect::<anyhow::Result<Vec<_>>>()?;
+        site.mount_refused(&machine, None).map(drop)
+    });
+}

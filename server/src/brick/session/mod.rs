@@ -71,8 +71,9 @@ pub fn fops_service(
     activity: Arc<Activity>,
     grants: Arc<Grants>,
     audit: Arc<Audit>,
+    max_client_mounts: usize,
 ) -> FopsServer<FopsService> {
-    let visitors = Visitors::new(grants, Shared::of_machine());
+    let visitors = Visitors::new(grants, Shared::of_machine(), max_client_mounts);
     FopsServer::new(FopsService { host, catch_up, activity, visitors, audit })
         .max_decoding_message_size(GREETING_MAX_BYTES)
         .max_encoding_message_size(2 * MESSAGE_MAX_BYTES)

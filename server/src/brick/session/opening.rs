@@ -8,10 +8,11 @@ use crate::brick::session::visitors::Visitor;
 use crate::brick::set::Stop;
 use crate::brick::volume::namespace::lookup;
 use crate::brick::volume::rebalance::locate;
+use crate::brick::volume::sessions::clients::Owner;
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::FEATURE_FILE_HANDLES;
 use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
-use brickfs_common::ids::{NodeId, VolumeId};
+use brickfs_common::ids::VolumeId;
 use brickfs_common::lock_proofs::FEATURE_READ_ONLY;
 use brickfs_common::name::Name;
 use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
@@ -71,7 +72,7 @@ pub(super) async fn open(
             Err(reason) => return Err(reason),
         },
     };
-    let mut opened = accept(service, hello, Some(visitor.id), ender).await?;
+    let mut opened = accept(service, hello, Some(visitor.owner()), ender).await?;
     opened.welcome.root = root.map(|root| access.show_object(root));
     if !access.allows_file_handles() {
         opened.welcome.features &= !FEATURE_FILE_HANDLES;
@@ -80,7 +81,7 @@ pub(super) async fn open(
     Ok(opened)
 }
 
-async fn accept(service: &FopsService, hello: &Hello, owner: Option<NodeId>, ender: &Ender) -> Result<Opened, String> {
+async fn accept(service: &FopsService, hello: &Hello, owner: Option<Owner>, ender: &Ender) -> Result<Opened, String> {
     let (host, offered) = (&service.host, Versions { min: hello.protocol_min, max: hello.protocol_max });
     let protocol = MOUNT_VERSIONS.negotiate("brickd", offered, "brickfs").map_err(|error| error.to_string())?;
     if hello.cluster.is_some_and(|cluster| cluster != host.cluster) {

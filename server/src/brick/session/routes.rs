@@ -9,6 +9,7 @@
 use super::queue::{Combine, Ender, Queue, ReplyTo, Request};
 use crate::brick::host::{Heard, Served};
 use crate::brick::volume::Volume;
+use crate::brick::volume::sessions::clients::Owner;
 use crate::brick::volume::sessions::handshake::{self, Accepted};
 use brickfs_common::fop::{Fop, Hello, OwnedLock};
 use brickfs_common::ids::{ClientId, Gfid, NodeId};
@@ -41,7 +42,7 @@ impl Routes {
     /// certificate. The error is a line for the client's user. This waits for a stalled shard that it cannot do without.
     pub async fn open(
         served: Arc<Served>,
-        (node, owner): (NodeId, Option<NodeId>),
+        (node, owner): (NodeId, Option<Owner>),
         hello: &Hello,
         ender: &Ender,
     ) -> Result<(Routes, Accepted), String> {
@@ -54,7 +55,9 @@ impl Routes {
         let mut all = Accepted { locks_lost: false, arrivals: Vec::new() };
         let mut queues = Vec::new();
         for (index, answer) in answers.into_iter().enumerate() {
-            queues.push(answer.is_some().then(|| Queue::start(&served, index, hello, owner, ender.clone())));
+            queues.push(
+                answer.is_some().then(|| Queue::start(&served, index, hello, owner.map(|it| it.id), ender.clone())),
+            );
             let Some(accepted) = answer else {
                 end_when_responding(&served, index, ender.clone());
                 continue;
@@ -125,7 +128,7 @@ impl Routes {
 async fn ask_shard(
     served: &Served,
     index: usize,
-    (node, owner): (NodeId, Option<NodeId>),
+    (node, owner): (NodeId, Option<Owner>),
     hello: &Hello,
 ) -> Result<Option<Accepted>, String> {
     let (shard, (mut part, other_locks)) = (&served.shards()[index], part_for(served, index, hello));

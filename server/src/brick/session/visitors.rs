@@ -3,6 +3,7 @@
 
 use crate::brick::session::access::Access;
 use crate::brick::session::memory::{Memory, OWN_BYTES, SHARED_MAX_BYTES, Shared, Taken};
+use crate::brick::volume::sessions::clients::Owner;
 use crate::security::grants::Grants;
 use crate::security::rate_limit::Allowance;
 use brickfs_common::cluster::state::CLIENTS_MAX;
@@ -14,8 +15,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Sessions of one client at once: a mount has one with each node.
-pub const SESSIONS_MAX: usize = 16;
 /// Objects that one mount may have open on a node: as many as its greeting can tell of.
 pub const OPENS_MAX: usize = 65_536;
 /// Sessions that one client may begin in a second, and at once after a pause: each costs a look at the volume.
@@ -41,6 +40,8 @@ const XATTR_BYTES: u32 = 64 << 10;
 pub struct Visitors {
     grants: Arc<Grants>,
     memory: Shared,
+    /// Sessions of one client at once: a mount has one with each node.
+    sessions_max: usize,
     shares: Mutex<HashMap<NodeId, Share>>,
 }
 
@@ -62,8 +63,8 @@ pub struct Visitor {
 
 impl Visitors {
     /// Nobody is here.
-    pub fn new(grants: Arc<Grants>, memory: Shared) -> Arc<Visitors> {
-        Arc::new(Visitors { grants, memory, shares: Mutex::default() })
+    pub fn new(grants: Arc<Grants>, memory: Shared, sessions_max: usize) -> Arc<Visitors> {
+        Arc::new(Visitors { grants, memory, sessions_max, shares: Mutex::default() })
     }
 
     /// A place for a session, or why there is none.
@@ -73,9 +74,9 @@ impl Visitors {
         if shares.len() >= SHARES_MAX {
             shares.retain(|_, share| share.is_used());
         }
-        let share = shares.entry(id).or_insert_with(|| Share::new(self.memory.for_client()));
-        if share.sessions_count >= SESSIONS_MAX {
-            return Err(format!("client '{}' has {SESSIONS_MAX} sessions with this node already", grant.name));
+        let share = shares.entry(id).or_insert_with(|| Share::new(self.memory.for_client(), self.sessions_max));
+        if share.sessions_count >= self.sessions_max {
+            return Err(format!("client '{}' has {} sessions with this node already", grant.name, self.sessions_max));
         }
         if share.begun.take(Instant::now()).is_err() {
             return Err(format!("client '{}' opens more than {SESSIONS_PER_S} sessions a second", grant.name));
@@ -91,8 +92,10 @@ impl Visitors {
 }
 
 impl Share {
-    fn new(memory: Memory) -> Share {
-        let begun = Allowance::new(SESSIONS_PER_S, SESSIONS_AT_ONCE, Instant::now());
+    fn new(memory: Memory, sessions_max: usize) -> Share {
+        // All its mounts reconnect together after a restart.
+        let at_once = SESSIONS_AT_ONCE.max(4 * sessions_max as u32);
+        let begun = Allowance::new(SESSIONS_PER_S, at_once, Instant::now());
         Share { sessions_count: 0, begun, memory }
     }
 
@@ -103,6 +106,11 @@ impl Share {
 }
 
 impl Visitor {
+    /// The client as a volume knows it. A mount that has ended counts until its lease expires, so it may have more.
+    pub fn owner(&self) -> Owner {
+        Owner { id: self.id, mounts_max: 2 * self.visitors.sessions_max }
+    }
+
     /// A greeting that says much costs as much as several.
     pub fn pay_for(&self, hello: &Hello) {
         let said = (hello.open_objects.len() + hello.locks.len()) / SAID_FOR_ONE;
@@ -159,7 +167,7 @@ mod tests {
 
     fn visitors() -> Arc<Visitors> {
         let memory = Shared::new(1 << 30);
-        Visitors::new(grants_of(&[("laptop", ID, false), ("other", NodeId([6; 16]), false)]), memory)
+        Visitors::new(grants_of(&[("laptop", ID, false), ("other", NodeId([6; 16]), false)]), memory, 16)
     }
 
     fn read(length: u64) -> Call {
@@ -171,7 +179,7 @@ mod tests {
     #[test]
     fn a_client_has_so_many_sessions_and_a_stranger_none() {
         let visitors = visitors();
-        let mut sessions: Vec<_> = (0..SESSIONS_MAX).map(|_| visitors.enter(ID).unwrap()).collect();
+        let mut sessions: Vec<_> = (0..16).map(|_| visitors.enter(ID).unwrap()).collect();
         assert!(visitors.enter(ID).err().unwrap().contains("'laptop' has 16 sessions"));
         assert!(visitors.enter(NodeId([6; 16])).is_ok(), "others have their own");
         sessions.pop();

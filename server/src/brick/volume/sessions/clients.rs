@@ -17,8 +17,15 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Mounts of one remote client that a node knows at once, including those that have been silent for less than a lease.
-const MOUNTS_MAX: usize = 32;
+/// The remote client that a mount belongs to.
+#[derive(Clone, Copy)]
+pub struct Owner {
+    /// The holder of its certificate.
+    pub id: NodeId,
+    /// Its mounts that a node knows at once, including those that have been silent for less than a lease.
+    pub mounts_max: usize,
+}
+
 /// Stored results for one remote mount, which has no more calls in flight.
 const REMOTE_RESULTS_MAX: usize = 16_384;
 
@@ -184,16 +191,17 @@ impl Clients {
     }
 
     /// Refuses a greeting under an id that is another one's, or one more of a client from elsewhere than it may have.
-    pub fn check_owner(&self, id: &ClientId, owner: Option<NodeId>) -> Result<(), String> {
+    pub fn check_owner(&self, id: &ClientId, owner: Option<Owner>) -> Result<(), String> {
+        let (owner, mounts_max) = owner.map_or((None, usize::MAX), |it| (Some(it.id), it.mounts_max));
         match self.by_id.get(id).filter(|known| known.session > 0) {
             Some(known) if known.owner != owner => return Err("this mount ID belongs to another client".to_owned()),
             Some(_) => return Ok(()),
             None => {}
         }
         let count = self.by_id.values().filter(|known| known.owner.is_some() && known.owner == owner).count();
-        if count >= MOUNTS_MAX {
+        if count >= mounts_max {
             return Err(format!(
-                "this client has {MOUNTS_MAX} mounts on this node already, including recently closed ones"
+                "this client has {mounts_max} mounts on this node already, including recently closed ones"
             ));
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! The volume's side of a session handshake: checks the client, and takes over its open files and locks (PROTOCOL 16).
 
+use super::clients::Owner;
 use super::clients::epoch_of;
 use super::reclaims::{self, Reclaim};
 use super::{lock_terms, locks, orphans};
@@ -20,7 +21,7 @@ pub struct Accepted {
 
 /// Starts a session, which supersedes the client's earlier ones. A remote client has an `owner`, the holder of its
 /// certificate. The error is a line for the client's user.
-pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<NodeId>) -> Result<Accepted, String> {
+pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<Owner>) -> Result<Accepted, String> {
     let mut state = volume.lock();
     check(&mut state, hello, owner)?;
     let is_known = state.clients.has_lease(&hello.client);
@@ -49,11 +50,11 @@ pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<NodeId
     if !is_known {
         note_client(&mut state, hello);
     }
-    take_announced(&mut state, hello, owner, reclaim);
+    take_announced(&mut state, hello, owner.map(|it| it.id), reclaim);
     Ok(Accepted { arrivals: holders::arrivals_for(&mut state, hello.client), ..accepted })
 }
 
-fn check(state: &mut State, hello: &Hello, owner: Option<NodeId>) -> Result<(), String> {
+fn check(state: &mut State, hello: &Hello, owner: Option<Owner>) -> Result<(), String> {
     let known = state.clients.by_id.get(&hello.client).map_or(0, |client| client.session);
     if hello.session <= known {
         return Err(format!("session {} of this client was superseded by session {known}", hello.session));

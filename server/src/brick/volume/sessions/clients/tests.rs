@@ -71,8 +71,8 @@ fn a_server_that_stood_still_does_not_take_its_clients_for_silent() {
 fn a_mount_of_a_client_from_elsewhere_is_its_own_and_one_of_few() {
     let mut clients = Clients::new();
     let (one, two) = (Some(NodeId([1; 16])), Some(NodeId([2; 16])));
-    let greet = |clients: &mut Clients, id: ClientId, owner| {
-        clients.check_owner(&id, owner)?;
+    let greet = |clients: &mut Clients, id: ClientId, owner: Option<NodeId>| {
+        clients.check_owner(&id, owner.map(|id| Owner { id, mounts_max: 32 }))?;
         let client = clients.client(id);
         (client.session, client.owner) = (client.session + 1, owner);
         Ok::<(), String>(())
@@ -82,7 +82,7 @@ fn a_mount_of_a_client_from_elsewhere_is_its_own_and_one_of_few() {
     greet(&mut clients, B, None).unwrap();
     assert!(greet(&mut clients, A, two).is_err() && greet(&mut clients, A, None).is_err());
     assert!(greet(&mut clients, B, one).is_err(), "a node's own mount");
-    for n in 1..MOUNTS_MAX as u8 {
+    for n in 1..32 {
         greet(&mut clients, ClientId([100 + n; 16]), one).unwrap();
     }
     assert!(greet(&mut clients, ClientId([99; 16]), one).unwrap_err().contains("32 mounts"));
