@@ -232,3 +232,19 @@ fn a_former_primary_cannot_take_locks_on_its_own_set() {
         assert!(stage.ask(0, PeerCall::LockRenames { tx, coordinator: SetId(1) }).is_ok());
     });
 }
+
+#[test]
+fn a_slow_reader_has_a_directory_read_only_once() {
+    play(volume(1, 1), |stage| {
+        let (directory, mut after, mut listed) = (stage.mkdir((ROOT, "dir")), 0, 0);
+        (0..40).for_each(|number| _ = stage.create((directory, &number.to_string())));
+        for _ in 0..4 {
+            stage.sleep(6_000);
+            stage.take_counts(0);
+            let page = stage.run(Fop::ReadDir { directory, after, limit: 5, plus: false }).result;
+            let Ok(brickfs_common::fop::Answer::Entries { entries, .. }) = page else { panic!("{page:?}") };
+            (after, listed) = (entries.last().unwrap().cookie, listed + stage.take_counts(0).entries);
+        }
+        assert!((40..80).contains(&listed), "{listed}");
+    });
+}

@@ -33,7 +33,7 @@ const ENTRY_BYTES: usize = 192;
 /// The same without attributes.
 const BARE_ENTRY_BYTES: usize = 48;
 
-/// A listing that is older is read again: names that came since are then in it.
+/// A listing that nobody has used for this long is read again: names that came since are then in it.
 const SNAPSHOT_AGE: Duration = Duration::from_secs(10);
 
 /// Names listed before others' calls have their turn: some 300 us. Fewer make listings slow where there are many calls,
@@ -226,9 +226,10 @@ fn find_names(state: &mut State, ask: Ask, directory: Gfid, after: u64) -> Resul
     let (set, key) = (ask.set, (ask.set, directory));
     forget_grown(state, set);
     if after != 0
-        && let Some(kept) = state.snapshots.cache.get(&key)
+        && let Some(kept) = state.snapshots.cache.get_mut(&key)
         && kept.kept_at.elapsed() < SNAPSHOT_AGE
     {
+        kept.kept_at = Instant::now();
         return Ok(Names::Ready(kept.names.clone()));
     }
     let read = next_read();
