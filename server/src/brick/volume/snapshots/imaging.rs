@@ -7,6 +7,7 @@
 //! A failure leaves its directory for `lifecycle::snapshots` to delete once the attempt is over.
 
 use super::creation;
+use crate::brick::jobs::{Host, Job, JobKind};
 use crate::brick::set::snapshots::{self, ImageState, Order};
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::format::BrickIdentity;
@@ -20,6 +21,7 @@ use brickfs_common::size_text::size;
 use brickfs_common::snapshot::derive_id;
 use brickfs_common::snapshot::serving::{IMAGES_DIR, image_of};
 use brickfs_common::volume_spec::{has_checksums, reserve_percent};
+use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -57,7 +59,8 @@ pub(super) fn order(
     let (creation, (set_map, member)) = creation.zip(own).ok_or(Stop::UNAVAILABLE)?;
     snapshots::begin_image(engine, number);
     let identity = BrickIdentity::of(&map, set_map, &image_of(member, number));
-    let job = Job {
+    let imaging = Imaging {
+        job: engine.jobs().start(JobKind::Imaging),
         site: Site { volume: volume.for_background(), set, number },
         brick: member.path.clone().into(),
         identity: BrickIdentity { volume: VolumeId(derive_id(map.id.0, number)), ..identity },
@@ -67,7 +70,7 @@ pub(super) fn order(
         repairs: snapshots::stamp(engine).repairs,
     };
     drop(state);
-    volume.world().run_apart("brick-snapshot", Box::pin(job.run()));
+    volume.world().run_apart("brick-snapshot", Box::pin(imaging.run()));
     Ok(ImageState::Preparing(0))
 }
 
@@ -95,9 +98,15 @@ impl Site {
         creation(&self.volume).filter(|it| it.number == self.number).ok_or(ImageState::Interrupted)?;
         self.with(|engine| snapshots::report_image(engine, self.number, state))?.ok_or(ImageState::Interrupted)
     }
+}
 
-    async fn rest(&self, time: Duration) {
-        self.volume.world().rest(time).await;
+impl Host for Site {
+    fn is_wanted(&self) -> bool {
+        self.with(|_| ()).is_ok()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        self.volume.world().rest(time)
     }
 }
 
@@ -115,7 +124,8 @@ fn too_fast() -> ImageState {
     ImageState::Failed("changes faster than its image can follow: try again under less load, or use btrfs".into())
 }
 
-struct Job {
+struct Imaging {
+    job: Job,
     site: Site,
     brick: PathBuf,
     identity: BrickIdentity,
@@ -126,9 +136,10 @@ struct Job {
     repairs: u64,
 }
 
-impl Job {
+impl Imaging {
     async fn run(self) {
         let state = self.make().await.err().unwrap_or(ImageState::Sealed);
+        self.job.finish();
         self.site.with(|engine| snapshots::report_image(engine, self.site.number, state)).ok();
     }
 
@@ -155,7 +166,7 @@ impl Job {
             return Err(ImageState::Interrupted);
         }
         while site.report(ImageState::Captured)? != Order::Seal {
-            site.rest(POLL_EVERY).await;
+            site.sleep(POLL_EVERY).await;
         }
         clone.map_or_else(|| images::adopt(&path, &self.identity), TreeClone::finish).map_err(failed)?;
         images::seal(&path).map_err(failed)
@@ -199,10 +210,21 @@ impl Job {
             while let Some(clone) = clone.as_mut()
                 && self.take_steps(clone)?
             {
-                state = if state == ImageState::Ready { state } else { ImageState::Preparing(clone.percent()) };
+                let (objects, bytes) = clone.take_copied();
+                self.job.count(objects, bytes);
+                self.job.set_progress(clone.progress());
+                state = if state == ImageState::Ready {
+                    state
+                } else {
+                    ImageState::Preparing((clone.progress() * 100.0) as u8)
+                };
+                // The later passes have to outrun the writers.
+                if pass == 0 {
+                    self.job.pace(site).await;
+                }
                 self.check_space()?;
                 if site.report(state.clone())? == Order::Prepare {
-                    site.rest(PAUSE).await;
+                    site.sleep(PAUSE).await;
                 }
             }
             if pass > 0 && begun.elapsed() < SHORT_PASS[usize::from(pass >= SEVERAL_PASSES)] {
@@ -214,7 +236,7 @@ impl Job {
             loop {
                 match site.report(state.clone())? {
                     Order::Capture(epoch) => return Ok(epoch),
-                    Order::Prepare if Instant::now() < next_pass => site.rest(POLL_EVERY).await,
+                    Order::Prepare if Instant::now() < next_pass => site.sleep(POLL_EVERY).await,
                     Order::Prepare => break,
                     Order::Seal => return Err(ImageState::Interrupted),
                 }

@@ -12,6 +12,7 @@ use crate::brick::store::checksums::Checkpoint;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::posix::{errno, ranges};
+use crate::brick::store::walker::{Area, Names, Walker};
 use crate::brick::store::{BrickStore, WritableStore as _};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -23,7 +24,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// Objects that are listed at once.
-const LISTED_AT_ONCE: usize = 4_096;
+const LISTED_AT_ONCE: usize = if cfg!(test) { 4 } else { 256 };
 /// Most data of one step. The file system locks the source meanwhile.
 const PIECE_BYTES: u64 = 16 << 20;
 /// Ranges are widened to this, because only whole blocks can be shared.
@@ -45,9 +46,11 @@ impl Source for PosixStore {
 }
 
 enum Task {
-    ListObjects(Gfid),
-    ListDirectories(Gfid),
-    ListNames(Gfid),
+    Begin,
+    ListObjects(Box<Walker>),
+    ListDirectories(Box<Walker>),
+    OpenDirectory(Gfid),
+    ListNames(Gfid, Box<Names>),
     TakeOut(Key),
     Copy(Key),
     /// A name whose objects have just been fetched.
@@ -60,7 +63,9 @@ pub struct TreeClone {
     tasks: VecDeque<Task>,
     failed: KeySet,
     last_error: Option<Errno>,
-    percent: u8,
+    progress: f64,
+    /// The objects and names, and the bytes, since `take_copied`.
+    copied: (u64, u64),
     has_checksums: bool,
 }
 
@@ -72,8 +77,16 @@ impl TreeClone {
         }
         // What looks like damage here is a source that has moved on.
         image.is_redoing = true;
-        let tasks = [Task::ListObjects(Gfid([0; 16])), Task::ListDirectories(Gfid([0; 16]))].into();
-        Ok(TreeClone { image, tasks, failed: KeySet::default(), last_error: None, percent: 0, has_checksums })
+        let tasks = [Task::Begin].into();
+        Ok(TreeClone {
+            image,
+            tasks,
+            failed: KeySet::default(),
+            last_error: None,
+            progress: 0.0,
+            copied: (0, 0),
+            has_checksums,
+        })
     }
 
     /// Stores the checksums, after the last pass.
@@ -101,9 +114,14 @@ impl TreeClone {
         self.tasks.extend(keys.entries().chain(keys.data()).map(Task::Copy));
     }
 
-    /// The progress of the first pass.
-    pub fn percent(&self) -> u8 {
-        self.percent
+    /// The progress of the first pass, from 0 to 1.
+    pub fn progress(&self) -> f64 {
+        self.progress
+    }
+
+    /// The objects and names, and the bytes, that were copied since the previous call.
+    pub fn take_copied(&mut self) -> (u64, u64) {
+        std::mem::take(&mut self.copied)
     }
 
     /// The error of a step that has failed in this pass.
@@ -139,33 +157,39 @@ impl TreeClone {
     }
 
     fn list(&mut self, source: &mut impl Source, task: Task) -> Result<(), Errno> {
-        let scanner = source.read(|store| store.scanner())?;
-        let share = |from: Gfid, percent: u16| (u16::from(from.0[0]) * percent / 256) as u8;
+        let brick = source.read(|store| Ok(store.path().to_owned()))?;
+        let walk = |areas| Box::new(Walker::new(&brick, areas, Walker::START));
         match task {
-            Task::ListObjects(from) => {
-                let (gfids, next) = scanner.ids(&from, LISTED_AT_ONCE)?;
+            Task::Begin => {
+                // A directory of which the brick has no copy can still have claims.
+                let dirs = Task::ListDirectories(walk(&[Area::Dirs, Area::Claims]));
+                self.prepend([Task::ListObjects(walk(Area::ALL)), dirs].into_iter());
+            }
+            Task::ListObjects(mut walker) => {
+                let found = walker.step(LISTED_AT_ONCE)?;
                 // This bounds the ledger's memory. The last pass must not wait for a checkpoint, and lists nothing.
                 self.keep_up_checksums(Duration::ZERO, Checkpoint::IfLarge);
-                gfids.iter().for_each(|gfid| scanner.warm(gfid));
-                let objects = gfids.into_iter().map(|gfid| Task::Copy(Key::Object { gfid }));
-                self.prepend(objects.chain(next.map(Task::ListObjects)));
-                self.percent = share(from, 75);
+                walker.warm(&found);
+                self.progress = walker.progress() * 0.75;
+                let objects = found.into_iter().map(|found| Task::Copy(Key::Object { gfid: found.gfid }));
+                self.prepend(objects.chain(walker.position().map(|_| Task::ListObjects(walker))));
             }
-            Task::ListDirectories(from) => {
-                let (gfids, next) = scanner.ids(&from, LISTED_AT_ONCE)?;
-                let mut dirs = Vec::new();
-                for gfid in gfids {
-                    // A directory of which the brick has no copy can still have claims.
-                    if self.image.has_dir(&gfid) != Ok(false) || self.image.lacks_object(&gfid) {
-                        dirs.push(Task::ListNames(gfid));
-                    }
-                }
-                self.prepend(dirs.into_iter().chain(next.map(Task::ListDirectories)));
-                self.percent = 75 + share(from, 24);
+            Task::ListDirectories(mut walker) => {
+                let found = walker.step(LISTED_AT_ONCE)?;
+                walker.warm(&found);
+                self.progress = 0.75 + walker.progress() * 0.24;
+                let dirs = found.into_iter().map(|found| Task::OpenDirectory(found.gfid));
+                self.prepend(dirs.chain(walker.position().map(|_| Task::ListDirectories(walker))));
             }
-            Task::ListNames(gfid) => {
-                let keys = scanner.keys(&gfid, &source.read(|store| store.dir_to_list(&gfid))?)?;
-                self.prepend(keys.into_iter().filter(|key| matches!(key, Key::Entry { .. })).map(Task::Copy));
+            Task::OpenDirectory(gfid) => {
+                let names = Names::new(gfid, source.read(|store| store.dir_to_list(&gfid))?).with_claims(&brick);
+                self.tasks.push_front(Task::ListNames(gfid, Box::new(names)));
+            }
+            Task::ListNames(parent, mut listing) => {
+                let Some(names) = listing.step(LISTED_AT_ONCE)? else { return Ok(()) };
+                listing.warm(&names);
+                let entries = names.into_iter().map(|name| Task::Copy(Key::Entry { parent, name }));
+                self.prepend(entries.chain([Task::ListNames(parent, listing)]));
             }
             Task::TakeOut(_) | Task::Copy(_) | Task::Name(_) => {}
         }
@@ -195,6 +219,7 @@ impl TreeClone {
             }
             _ => {}
         }
+        self.copied.0 += 1;
         self.image.take_over(&key, &content)
     }
 
@@ -215,6 +240,7 @@ impl TreeClone {
         let has_capability = meta.flags & HAS_CAPABILITY != 0;
         let length = has_capability.then(|| fs::fgetxattr(&to, CAPABILITY, &mut capability).ok()).flatten();
         let next = self.copy_piece((&from, &to), range.start..end, stat.st_blocks > 0)?;
+        self.copied.1 += (next - range.start).min(PIECE_BYTES);
         self.image.checksums.clone_range(&checksums, &gfid, (&from, &to), range.start..next)?;
         length.map_or(Ok(()), |length| fs::fsetxattr(&to, CAPABILITY, &capability[..length])).map_err(errno)?;
         let time = |tv_sec, nsec: u64| Timespec { tv_sec, tv_nsec: nsec as _ };
