@@ -37,7 +37,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(TICK, |_, shard, _| block_on(transactions::settle_unfinished(&shard.volume)));
     timers.every(TICK, |_, shard, _| block_on(stripes::reaper::run(&shard.volume)));
     timers.every(TICK, |_, shard, round| shard.probes.run(&shard.volume, round));
-    timers.every(TICK, |_, shard, _| block_on(quotas::tick_usage(&shard.volume)));
+    timers.every(TICK, |_, shard, _| quotas::tick_usage(&shard.volume));
     timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
     timers.every_or_at_new_map(TICK, |_, shard, round| {
         checksums::tick(&shard.volume, Checkpoint::in_round(round, CHECKPOINT_TICKS));

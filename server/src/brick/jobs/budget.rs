@@ -46,7 +46,7 @@ impl Budget {
         let limit = match kind {
             JobKind::Scrub => self.scrub,
             JobKind::Rebalance => self.rebalance,
-            JobKind::Checksums => 1.0 / 3.0,
+            JobKind::Checksums | JobKind::QuotaCount => 1.0 / 3.0,
             _ => 1.0,
         };
         limit.min(self.all * weight(kind) / (weight(kind) + others.map(weight).sum::<f64>()))

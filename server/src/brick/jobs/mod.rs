@@ -98,6 +98,11 @@ impl Jobs {
         self.lock().entries.iter().any(|(key, entry)| key.0 == kind && entry.holders > 0)
     }
 
+    /// Whether a job was started here, and not before the brick was opened again.
+    pub fn has(&self, job: &Job) -> bool {
+        Arc::ptr_eq(&self.board, &job.jobs.board)
+    }
+
     /// The status of each unfinished job.
     pub fn list(&self) -> Vec<JobStatus> {
         let (board, now) = (self.lock(), Instant::now());

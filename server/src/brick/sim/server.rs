@@ -268,7 +268,7 @@ pub async fn run(process: Arc<Process>) {
         let state = server.volume.world().volume_state().filter(|it| !it.snapshots.is_unused());
         state.iter().for_each(|state| drop(collect_garbage(state, node)));
     });
-    every(&process, 1_000, async |server| quotas::tick_usage(&server.volume).await);
+    every(&process, 1_000, async |server| quotas::tick_usage(&server.volume));
     every(&process, 1_000, move |Server { volume, ways, .. }| async move {
         upkeep::tick_clients(&volume);
         upkeep::open_bricks(&volume, node, &ways, true);

@@ -4,19 +4,23 @@
 //! difference. A dense file counts its rounded size, which only BrickFS changes. A sparse file counts its blocks, which
 //! the file system may change by itself, so its last figure is remembered. Hence the totals cannot drift.
 //!
-//! After a crash or a heal, a *recount* walks the handles in the order of their first byte. Meanwhile the old totals
-//! serve as an estimate.
+//! After a crash, a *recount* measures all objects in the order of their gfids. Meanwhile the old totals serve as an
+//! estimate. The objects are listed without the lock, so the ledger adds those that have changed since the listing began.
 
+use super::walker::Walker;
 use brickfs_common::ids::Gfid;
 use brickfs_common::quota::{BLOCK_BYTES, Project, Totals, Usage, charge};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Most sparse files whose blocks are remembered. Further ones count their size.
 const SPARSE_MAX: usize = 1 << 20;
 /// A sparse file is measured this often after a change, because writeback and XFS's preallocation alter its blocks.
 const RECHECKS: u8 = 20;
 const RECHECKED_MAX: usize = 4_096;
+/// After so many objects have changed ahead of a recount, its listing starts again from where it is.
+const TOUCHED_MAX: usize = if cfg!(test) { 8 } else { 65_536 };
 const FILE_VERSION: u8 = 1;
 
 /// What the brick has of an object that belongs to a project and is homed here.
@@ -42,11 +46,50 @@ impl Measure {
 type Charge = Option<(Project, Usage)>;
 
 struct Recount {
-    /// The first byte of the gfids that are listed next.
-    next_bucket: u16,
+    /// The objects below this gfid are counted or in `listed`. `None` once all are.
+    unlisted: Option<Gfid>,
     /// The listed objects that are not counted yet.
     listed: BTreeSet<Gfid>,
+    /// The number of the listing.
+    listing: u64,
+    /// The unlisted objects that have changed since it began, which it may miss.
+    touched: BTreeSet<Gfid>,
     totals: Totals,
+}
+
+impl Recount {
+    fn new(from: Gfid, totals: Totals) -> Recount {
+        Recount {
+            unlisted: Some(from),
+            listed: BTreeSet::new(),
+            listing: next_listing(),
+            touched: BTreeSet::new(),
+            totals,
+        }
+    }
+
+    fn touch(&mut self, gfid: Gfid) {
+        let is_unlisted = self.unlisted.is_some_and(|from| gfid >= from);
+        let waiting = if is_unlisted { &mut self.touched } else { &mut self.listed };
+        waiting.insert(gfid);
+        if self.touched.len() > TOUCHED_MAX {
+            (self.listing, self.touched) = (next_listing(), BTreeSet::new());
+        }
+    }
+}
+
+/// A listing can outlive its ledger, so the numbers are unique in the process.
+fn next_listing() -> u64 {
+    static LISTINGS: AtomicU64 = AtomicU64::new(0);
+    LISTINGS.fetch_add(1, Ordering::Relaxed)
+}
+
+/// A recount that a clean shutdown has interrupted. It follows `Stored`, where release 0.3.0 ignores it.
+#[derive(Serialize, Deserialize)]
+struct Interrupted {
+    from: [u8; 16],
+    totals: Totals,
+    sparse: Vec<([u8; 16], u64)>,
 }
 
 /// What `.brickfs/usage` holds after its version byte, as postcard, followed by a crc32c.
@@ -59,10 +102,12 @@ struct Stored {
 
 /// The next step of a recount.
 pub enum RecountStep {
-    /// The store has to pass the objects with this first byte to `UsageLedger::list`.
-    List(u8),
-    /// It has to pass this object to `UsageLedger::count`.
+    /// The objects from a gfid on have to be passed to `list`, by a walk that began after this number was first seen.
+    List(u64, Gfid),
+    /// This object has to be passed to `UsageLedger::count`.
     Count(Gfid),
+    /// A repair is still running, and would start the recount again.
+    Wait,
 }
 
 /// See the file's header.
@@ -89,23 +134,29 @@ impl UsageLedger {
     /// A ledger from the contents of its file. It begins with a recount, unless the brick `was_closed` cleanly.
     pub fn new(file: &[u8], was_closed: bool) -> UsageLedger {
         let body = file.split_last_chunk().filter(|(body, crc)| crc32c::crc32c(body) == u32::from_le_bytes(**crc));
-        let stored = body.and_then(|(body, _)| postcard::from_bytes(body.strip_prefix(&[FILE_VERSION])?).ok());
-        let Stored { totals, sparse } = stored.unwrap_or(Stored { totals: Totals::new(), sparse: None });
-        let (changed, rechecks) = Default::default();
-        let mut ledger = UsageLedger { totals, changed, sparse: BTreeMap::new(), rechecks, recount: None };
-        match sparse.filter(|_| was_closed) {
-            Some(sparse) => ledger.sparse.extend(sparse.into_iter().map(|(gfid, bytes)| (Gfid(gfid), bytes))),
-            None => ledger.start_recount(),
-        }
-        ledger
+        let stored = body.and_then(|(body, _)| postcard::take_from_bytes(body.strip_prefix(&[FILE_VERSION])?).ok());
+        let (Stored { totals, sparse }, rest) = stored.unwrap_or((Stored { totals: Totals::new(), sparse: None }, &[]));
+        let (sparse, recount) = match (sparse, postcard::from_bytes::<Interrupted>(rest)) {
+            (Some(sparse), _) if was_closed => (sparse, None),
+            (None, Ok(it)) if was_closed => (it.sparse, Some(Recount::new(Gfid(it.from), it.totals))),
+            _ => (Vec::new(), Some(Recount::new(Walker::START, Totals::new()))),
+        };
+        let sparse = sparse.into_iter().map(|(gfid, bytes)| (Gfid(gfid), bytes)).collect();
+        UsageLedger { totals, changed: BTreeMap::new(), sparse, rechecks: BTreeMap::new(), recount }
     }
 
     /// The contents of the file. Only those of a brick that `is_closing` can spare the next start a recount.
     pub fn encode(&self, is_closing: bool) -> Vec<u8> {
-        let is_exact = is_closing && self.changed.is_empty() && !self.is_recounting();
-        let sparse = is_exact.then(|| self.sparse.iter().map(|(gfid, bytes)| (gfid.0, *bytes)).collect());
-        let stored = Stored { totals: self.totals.clone(), sparse };
+        let is_final = is_closing && self.changed.is_empty();
+        let sparse = || self.sparse.iter().map(|(gfid, bytes)| (gfid.0, *bytes)).collect();
+        let stored = Stored { totals: self.totals.clone(), sparse: (is_final && !self.is_recounting()).then(sparse) };
         let mut file = postcard::to_extend(&stored, vec![FILE_VERSION]).unwrap_or_default();
+        if let Some(recount) = self.recount.as_ref().filter(|_| is_final)
+            && let Some(from) = recount.listed.first().copied().or(recount.unlisted)
+        {
+            let interrupted = Interrupted { from: from.0, totals: recount.totals.clone(), sparse: sparse() };
+            file = postcard::to_extend(&interrupted, file).unwrap_or_default();
+        }
         file.extend(crc32c::crc32c(&file).to_le_bytes());
         file
     }
@@ -121,7 +172,7 @@ impl UsageLedger {
     }
 
     fn is_counted(&self, gfid: &Gfid) -> bool {
-        self.recount.as_ref().is_none_or(|it| u16::from(gfid.0[0]) < it.next_bucket && !it.listed.contains(gfid))
+        self.recount.as_ref().and_then(|it| it.listed.first().copied().or(it.unlisted)).is_none_or(|next| *gfid < next)
     }
 
     /// Whether `note_before` has been told of an object that is not settled yet.
@@ -156,6 +207,8 @@ impl UsageLedger {
         add(&mut self.totals, before, after);
         if self.is_counted(&gfid) {
             self.recount.iter_mut().for_each(|recount| add(&mut recount.totals, before, after));
+        } else if let Some(recount) = &mut self.recount {
+            recount.touch(gfid);
         }
         if before != after && self.sparse.contains_key(&gfid) && self.rechecks.len() < RECHECKED_MAX {
             self.rechecks.insert(gfid, RECHECKS);
@@ -182,24 +235,26 @@ impl UsageLedger {
     /// Starts a recount from its beginning.
     pub fn start_recount(&mut self) {
         self.sparse.clear();
-        self.recount = Some(Recount { next_bucket: 0, listed: BTreeSet::new(), totals: Totals::new() });
+        self.recount = Some(Recount::new(Walker::START, Totals::new()));
     }
 
     /// The next step of a recount, or `None` once it has ended. All changes must be settled before a step.
     pub fn recount_step(&mut self) -> Option<RecountStep> {
         let recount = self.recount.as_ref()?;
-        match (recount.listed.first(), u8::try_from(recount.next_bucket)) {
+        match (recount.listed.first(), recount.unlisted) {
             (Some(gfid), _) => return Some(RecountStep::Count(*gfid)),
-            (None, Ok(bucket)) => return Some(RecountStep::List(bucket)),
-            (None, Err(_)) => self.totals = self.recount.take()?.totals,
+            (None, Some(from)) => return Some(RecountStep::List(recount.listing, from)),
+            (None, None) => self.totals = self.recount.take()?.totals,
         }
         None
     }
 
-    /// Answers `RecountStep::List`.
-    pub fn list(&mut self, bucket: u8, objects: BTreeSet<Gfid>) {
-        if let Some(recount) = self.recount.as_mut().filter(|recount| recount.next_bucket == u16::from(bucket)) {
-            (recount.next_bucket, recount.listed) = (recount.next_bucket + 1, objects);
+    /// Answers `RecountStep::List` with the objects below `next`.
+    pub fn list(&mut self, listing: u64, objects: Vec<Gfid>, next: Option<Gfid>) {
+        if let Some(recount) = self.recount.as_mut().filter(|recount| recount.listing == listing) {
+            let later = next.map(|next| recount.touched.split_off(&next)).unwrap_or_default();
+            recount.listed.extend(std::mem::replace(&mut recount.touched, later).into_iter().chain(objects));
+            recount.unlisted = next;
         }
     }
 
@@ -223,8 +278,13 @@ pub trait UsageStore {
     fn usage(&mut self) -> (Totals, bool);
     /// Call it every second. Returns the work that stores an estimate for the next start, if that is due.
     fn tick_usage(&mut self) -> Option<Save>;
-    /// Does a little of a recount. False if there is nothing to do before the next tick.
-    fn recount_usage(&mut self) -> bool;
+    /// Does a little of a recount. Returns its next step, unless it has ended.
+    fn recount_usage(&mut self) -> Option<RecountStep>;
+    /// See `UsageLedger::list`.
+    fn list_for_recount(&mut self, listing: u64, objects: Vec<Gfid>, next: Option<Gfid>);
+    /// Says whether the brick is healed only because it has missed changes. Any other heal causes a recount, because the
+    /// brick may not hold what was counted.
+    fn measure_heals(&mut self, has_only_missed_changes: bool);
 }
 
 #[cfg(test)]
@@ -241,7 +301,8 @@ mod tests {
         let mut ledger = UsageLedger::new(&[], true);
         while let Some(step) = ledger.recount_step() {
             match step {
-                RecountStep::List(bucket) => ledger.list(bucket, (bucket == 7).then_some(FILE).into_iter().collect()),
+                RecountStep::List(listing, _) => ledger.list(listing, vec![FILE], None),
+                RecountStep::Wait => {}
                 RecountStep::Count(gfid) => ledger.count(gfid, measure),
             }
         }
@@ -256,6 +317,24 @@ mod tests {
         ledger.note_before(FILE, file(1 << 20, 4_096));
         ledger.settle(FILE, None);
         assert!(ledger.totals().is_empty() && !ledger.is_recounting());
+    }
+
+    #[test]
+    fn a_recount_finds_what_its_listing_missed_and_continues_after_a_clean_shutdown() {
+        let (mut ledger, [early, late, next]) = (UsageLedger::new(&[], true), [1, 8, 9].map(|it| Gfid([it; 16])));
+        let Some(RecountStep::List(listing, _)) = ledger.recount_step() else { panic!("no listing") };
+        ledger.note_before(early, None);
+        ledger.settle(early, file(1, 4_096));
+        ledger.list(listing, vec![FILE, late], Some(next));
+        [early, FILE].into_iter().for_each(|gfid| ledger.count(gfid, file(1, 4_096)));
+        let closed = ledger.encode(true);
+        assert!(matches!(UsageLedger::new(&closed, false).recount_step(), Some(RecountStep::List(_, Walker::START))));
+        let mut ledger = UsageLedger::new(&closed, true);
+        let Some(RecountStep::List(listing, from)) = ledger.recount_step() else { panic!("no listing") };
+        ledger.list(listing, vec![late], None);
+        ledger.count(late, file(1, 4_096));
+        assert!(from == late && ledger.recount_step().is_none());
+        assert_eq!(ledger.totals()[&1].inodes, 3);
     }
 
     #[test]

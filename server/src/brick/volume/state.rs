@@ -159,9 +159,8 @@ impl State {
             }
             self.quotas_from = Some(newest);
         }
-        let (quotas, sets) = (self.quotas.clone(), self.map.sets_in_use().count());
-        let has_stripes = self.map.stripes.is_some();
-        self.bricks().for_each(|engine| quotas::configure(engine, &quotas, sets, has_stripes));
+        let (quotas, map) = (self.quotas.clone(), self.map.clone());
+        self.bricks().for_each(|engine| quotas::configure(engine, &quotas, &map));
     }
 
     fn read_options(&mut self) {

@@ -5,13 +5,17 @@
 //! | `limits` | the rule that refuses growth beyond a limit |
 //! | `allowance` | how much the set may add to one quota before it has to ask the other sets |
 //! | `tags` | the rule that keeps renames within a quota, and the steps that give objects their project |
+//! | `listings` | the directories that are being tagged |
 
 mod allowance;
 pub mod limits;
+pub mod listings;
 pub mod tags;
 
 use crate::brick::set::SetEngine;
+use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::Gfid;
+use brickfs_common::membership::left::LeftReason;
 use brickfs_common::quota::{Project, Quotas};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,17 +31,21 @@ pub(super) struct QuotaState {
     has_stripes: bool,
     limits: limits::State,
     queue: tags::Queue,
+    listings: listings::Listings,
 }
 
 /// Gives a set the quotas of its volume.
-pub fn configure(set: &mut SetEngine, table: &Arc<Quotas>, sets: usize, has_stripes: bool) {
+pub fn configure(set: &mut SetEngine, table: &Arc<Quotas>, map: &VolumeMap) {
     set.store.count_usage(!table.all.is_empty());
+    let left = set.replaceable_brick().and_then(|own| map.sets.get(usize::from(set.id.0))?.left.get(&own.0));
+    set.store.measure_heals(left.is_some_and(|left| matches!(left.reason, LeftReason::Lost | LeftReason::Slow)));
     let state = &mut set.quotas;
-    (state.sets, state.has_stripes) = (sets, has_stripes);
+    (state.sets, state.has_stripes) = (map.sets_in_use().count(), map.stripes.is_some());
     if !Arc::ptr_eq(&state.table, table) {
         let in_force = table.all.iter().filter(|(_, quota)| quota.is_in_force());
         state.roots = in_force.map(|(project, quota)| (quota.root, *project)).collect();
         state.table = table.clone();
         state.limits.retain(table);
+        state.listings.clear();
     }
 }

@@ -11,6 +11,7 @@ use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::set::admission::rules::{Rule, Verdict, wait_if};
 use crate::brick::set::commit::Change;
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::walker::{Area, Found, Walker};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -34,8 +35,17 @@ pub(super) struct Queue {
     has_overflowed: bool,
     /// The round's step and the set's life when the round last asked for the queue.
     asked_in: Option<(u64, u64)>,
-    /// In a round over the whole volume, the first byte of the directories and striped files that are queued next.
-    next_bucket: Option<u8>,
+    /// In a round over the whole volume, where the search for directories and striped files goes on.
+    unlisted: Option<Gfid>,
+    walker: Option<Walker>,
+}
+
+/// That search, while a call makes a step of it without the lock.
+pub struct Search {
+    /// Its walk.
+    pub walker: Walker,
+    from: Gfid,
+    asked_in: Option<(u64, u64)>,
 }
 
 impl Queue {
@@ -77,31 +87,52 @@ pub fn require_step(set: &SetEngine, step: u64) -> Result<(), Stop> {
     if set.quotas.table.step == step { Ok(()) } else { Err(Stop::UNAVAILABLE) }
 }
 
-/// Drops the objects up to the number in `done`, which also names the life that gave it, and returns the next ones.
-pub fn take_queued(set: &mut SetEngine, now: Timestamp, done: Option<(u64, u64)>) -> Result<Queued, Stop> {
+/// Drops the objects up to the number in `done`, which also names the life that gave it. Returns the search that has to
+/// fill the queue, if it is empty then.
+pub fn acknowledge(set: &mut SetEngine, done: Option<(u64, u64)>) -> Option<Search> {
     let (life, table, queue) = (set.life(), set.quotas.table.clone(), &mut set.quotas.queue);
     if queue.asked_in.replace((table.step, life)) != Some((table.step, life)) && done.is_none() {
-        queue.next_bucket = table.round.filter(|round| round.scope == Scope::Whole).map(|_| 0);
-        queue.has_overflowed &= queue.next_bucket.is_none();
+        queue.unlisted = table.round.filter(|round| round.scope == Scope::Whole).map(|_| Walker::START);
+        queue.walker = None;
+        queue.has_overflowed &= queue.unlisted.is_none();
     }
     while let Some(first) =
         queue.objects.first_entry().filter(|it| done.is_some_and(|(of, last)| of == life && *it.key() <= last))
     {
         queue.numbers.remove(&first.remove().0);
     }
-    while let Some(bucket) = set.quotas.queue.next_bucket.filter(|_| queued_count(set) == 0) {
-        // A rename could hide a striped file from the visits of the directories.
-        let has_stripes = set.quotas.has_stripes;
-        for (gfid, is_dir) in set.store.handles(bucket)?.into_iter().filter(|(_, is_dir)| *is_dir || has_stripes) {
-            if set.store.meta(&gfid).is_ok_and(|meta| meta.home == set.id && (is_dir || meta.flags & IS_STRIPED != 0)) {
-                // The visit waits for an interrupted resize, which somebody has to complete.
-                if !is_dir {
-                    set.store.note_if_resizing(gfid);
-                }
-                set.quotas.queue.push(gfid, set.id);
+    // A rename could hide a striped file from the visits of the directories.
+    let areas = if set.quotas.has_stripes { Area::HANDLES } else { &[Area::Dirs] };
+    let from = queue.unlisted.filter(|_| queue.objects.is_empty())?;
+    let walker = queue.walker.take().unwrap_or_else(|| Walker::new(set.store.path(), areas, from));
+    Some(Search { walker, from, asked_in: queue.asked_in })
+}
+
+/// Queues the directories and striped files that a step of the search has found.
+pub fn queue_found(set: &mut SetEngine, search: Search, found: &[Found]) {
+    if (set.quotas.queue.unlisted, set.quotas.queue.asked_in) != (Some(search.from), search.asked_in) {
+        return;
+    }
+    for &Found { gfid, area } in found.iter().filter(|found| found.gfid != Gfid::ROOT) {
+        let is_dir = area == Area::Dirs;
+        if set.store.meta(&gfid).is_ok_and(|meta| meta.home == set.id && (is_dir || meta.flags & IS_STRIPED != 0)) {
+            // The visit waits for an interrupted resize, which somebody has to complete.
+            if !is_dir {
+                set.store.note_if_resizing(gfid);
             }
+            set.quotas.queue.push(gfid, set.id);
         }
-        set.quotas.queue.next_bucket = bucket.checked_add(1);
+    }
+    (set.quotas.queue.unlisted, set.quotas.queue.walker) = (search.walker.position(), Some(search.walker));
+}
+
+/// The next objects of the queue. EAGAIN if the search has found none yet.
+pub fn take_queued(set: &mut SetEngine, now: Timestamp) -> Result<Queued, Stop> {
+    let life = set.life();
+    if set.quotas.queue.asked_in != Some((set.quotas.table.step, life))
+        || set.quotas.queue.unlisted.is_some() && queued_count(set) == 0
+    {
+        return Err(Errno::EAGAIN.into());
     }
     let has_leftovers = queued_count(set) == 0 && release_orphans(set, now)?;
     let queue = &set.quotas.queue;

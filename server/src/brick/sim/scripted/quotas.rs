@@ -3,7 +3,7 @@
 use super::support::*;
 use crate::brick::records::stripe_record::{Intent, Record};
 use crate::brick::sim::manager;
-use crate::brick::volume::quotas::calls::Call;
+use crate::brick::volume::quotas::calls::{Call, Reply};
 use crate::brick::volume::stripes::pieces::Action;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::fop::{Making, RenameFlags, WriteFlags};
@@ -325,4 +325,47 @@ fn a_replaced_primary_does_not_give_new_parts_their_former_project() {
         stage.process(0).resume();
         assert_eq!(stage.errno(&widening), None);
     });
+}
+
+#[test]
+fn no_call_of_the_tagging_lists_more_of_a_larger_directory() {
+    let most_listed = [20, 80].map(|count| {
+        play(volume(1, 1), |stage| {
+            let dir = stage.mkdir((ROOT, "dir"));
+            (0..count).for_each(|number| _ = stage.create((dir, &number.to_string())));
+            set_quota(stage, 1, dir, Some(MIB), None);
+            let (step, mut next, mut most) = (stage.cluster.manager.volume().quotas.step, Some(Vec::new()), 0);
+            while let Some(after) = next {
+                stage.take_counts(0);
+                let reply = stage.ask(0, PeerCall::Quota(Call::TagEntries { step, dir: dir.gfid, after }.into()));
+                let Ok(crate::brick::volume::PeerReply::Quota(reply)) = reply else { panic!("{reply:?}") };
+                let Reply::Next(after) = *reply else { panic!("{reply:?}") };
+                (next, most) = (after, most.max(stage.take_counts(0).entries));
+            }
+            most
+        })
+    });
+    assert!(most_listed.iter().all(|most| (1..20).contains(most)), "{most_listed:?}");
+}
+
+#[test]
+fn a_replica_that_has_only_missed_changes_is_not_counted_again() {
+    let [small, large] = [10, 100].map(|count| {
+        play(volume(1, 3), |stage| {
+            let dir = stage.mkdir((ROOT, "dir"));
+            (0..count).for_each(|number| _ = stage.create((dir, &number.to_string())));
+            set_quota(stage, 1, dir, Some(MIB), None);
+            stage.sleep(15_000);
+            stage.partition(&[Host::Node(2)]);
+            stage.run(write(stage.create((stage.mkdir((dir, "sub")), "new")), 0, b"data"));
+            stage.run(unlink((dir, "0")));
+            assert_eq!(stage.in_sync(0).len(), 2);
+            stage.take_counts(2);
+            stage.reconnect();
+            stage.until(|| stage.in_sync(0).len() == 3);
+            stage.sleep(5_000);
+            stage.take_counts(2).entries
+        })
+    });
+    assert!(large < small + 45, "{small} and {large} directory entries");
 }

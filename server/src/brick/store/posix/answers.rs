@@ -107,13 +107,15 @@ impl WritableStore for PosixStore {
     }
 
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
-        self.doubt_usage();
+        self.expect_heal(key, content);
         copies::take_over(self, key, content)
     }
 
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
-        self.doubt_usage();
-        copies::take_out(self, keys)
+        keys.chunks(1).try_for_each(|key| {
+            self.expect_heal(&key[0], &[]);
+            copies::take_out(self, key)
+        })
     }
 }
 

@@ -1,23 +1,22 @@
 //! Keeps the usage ledger of a POSIX brick (`store::usage`): measures objects, and stores the totals in `.brickfs/usage`.
 
-use super::PosixStore;
+use super::{PosixStore, copies};
 use crate::brick::records::effect::{Item, Old, Step};
 use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::usage::{Measure, RecountStep, Save, UsageLedger, UsageStore};
 use crate::brick::store::{BrickStore as _, fs};
 use brickfs_common::attr::Kind;
-use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::quota::Totals;
+use brickfs_common::replicate::key::Key;
 use brickfs_common::stripes::piece_of;
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// Changes are settled once there are this many, while their objects are still cached.
 const CHANGED_MAX: usize = 256;
 /// Objects that a recount measures under one hold of the lock.
-const COUNTED_AT_ONCE: usize = 64;
+const COUNTED_AT_ONCE: usize = if cfg!(test) { 3 } else { 64 };
 /// The ticks between two rechecks of sparse files, and between two stored estimates.
 const SLOW_TICKS: u64 = 30;
 
@@ -27,6 +26,8 @@ pub(super) struct Counting {
     ticks: u64,
     /// The last tick in which something has changed the brick without being measured.
     doubted_in: Option<u64>,
+    /// See `UsageStore::measure_heals`.
+    measures_heals: bool,
     stored: Totals,
 }
 
@@ -37,7 +38,7 @@ fn file(brick: &Path) -> PathBuf {
 impl Counting {
     fn new(file: &[u8], was_closed: bool) -> Counting {
         let ledger = UsageLedger::new(file, was_closed);
-        Counting { stored: ledger.totals().clone(), ledger, ticks: 0, doubted_in: None }
+        Counting { stored: ledger.totals().clone(), ledger, ticks: 0, doubted_in: None, measures_heals: false }
     }
 
     /// The ledger that the brick has stored, if any.
@@ -90,7 +91,22 @@ impl PosixStore {
         }
     }
 
-    /// Call it for a change whose objects cannot be measured one by one, such as a heal.
+    /// Call it before a heal gives a key this state.
+    pub(super) fn expect_heal(&mut self, key: &Key, content: &[u8]) {
+        if !self.counting.as_ref().is_some_and(|it| it.measures_heals) {
+            return self.doubt_usage();
+        }
+        self.repairs += 1;
+        match key {
+            Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => self.expect_changes([*gfid]),
+            Key::Entry { parent, name } => match copies::peek_name(self, parent, name) {
+                Ok(old) => self.expect_changes(old.into_iter().chain(copies::object_in(content).map(|new| new.0))),
+                Err(_) => self.doubt_usage(),
+            },
+        }
+    }
+
+    /// Call it for a change whose objects cannot be measured one by one.
     pub(super) fn doubt_usage(&mut self) {
         self.repairs += 1;
         if let Some(counting) = &mut self.counting {
@@ -131,11 +147,6 @@ impl PosixStore {
             self.counting.iter_mut().for_each(|it| it.ledger.settle(gfid, measure));
         }
     }
-
-    fn objects_in(&self, bucket: u8) -> Result<BTreeSet<Gfid>, Errno> {
-        let orphans = self.orphaned.iter().copied().filter(|gfid| gfid.0[0] == bucket);
-        Ok(self.handles(bucket)?.into_iter().map(|(gfid, _)| gfid).chain(orphans).collect())
-    }
 }
 
 impl UsageStore for PosixStore {
@@ -169,23 +180,29 @@ impl UsageStore for PosixStore {
         }))
     }
 
-    fn recount_usage(&mut self) -> bool {
+    fn recount_usage(&mut self) -> Option<RecountStep> {
         self.settle_usage();
-        for _ in 0..COUNTED_AT_ONCE {
-            // A heal that is still running would start the recount again.
-            let counting = self.counting.as_mut().filter(|it| it.doubted_in.is_none_or(|tick| tick + 1 < it.ticks));
-            match counting.and_then(|it| it.ledger.recount_step()) {
-                Some(RecountStep::Count(gfid)) => {
-                    let measure = self.measure(&gfid);
-                    self.counting.iter_mut().for_each(|it| it.ledger.count(gfid, measure));
-                }
-                Some(RecountStep::List(bucket)) => {
-                    let Ok(mut objects) = self.objects_in(bucket) else { return false };
-                    self.counting.iter_mut().for_each(|it| it.ledger.list(bucket, std::mem::take(&mut objects)));
-                }
-                None => return false,
-            }
+        if self.counting.as_ref().is_some_and(|it| it.doubted_in.is_some_and(|tick| it.ticks <= tick + 1)) {
+            return Some(RecountStep::Wait);
         }
-        true
+        for _ in 0..COUNTED_AT_ONCE {
+            let Some(RecountStep::Count(gfid)) = self.counting.as_mut()?.ledger.recount_step() else { break };
+            let measure = self.measure(&gfid);
+            self.counting.as_mut()?.ledger.count(gfid, measure);
+        }
+        self.counting.as_mut()?.ledger.recount_step()
+    }
+
+    fn list_for_recount(&mut self, listing: u64, objects: Vec<Gfid>, next: Option<Gfid>) {
+        self.settle_usage();
+        if let Some(counting) = &mut self.counting {
+            counting.ledger.list(listing, objects, next);
+        }
+    }
+
+    fn measure_heals(&mut self, has_only_missed_changes: bool) {
+        if let Some(counting) = &mut self.counting {
+            counting.measures_heals = has_only_missed_changes && !self.mount.lost_power();
+        }
     }
 }

@@ -1,8 +1,9 @@
 //! What sets ask each other about quotas. It travels as postcard, so the order of variants and fields is the format. All
 //! calls can be repeated, and none carries a project, so a late one does no harm.
 
-use crate::brick::set::quotas::limits;
+use crate::brick::jobs::JobKind;
 use crate::brick::set::quotas::tags::{self, Queued};
+use crate::brick::set::quotas::{limits, listings};
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::{BoxFuture, Volume};
@@ -13,16 +14,16 @@ use brickfs_common::quota::{Project, Totals};
 use serde::{Deserialize, Serialize};
 
 /// Names in one effect, and under one hold of the lock.
-const NAMES_AT_ONCE: usize = 32;
-/// Names for one call, which has to end well within the timeout between nodes.
-const NAMES_PER_CALL: usize = 16_384;
+const NAMES_AT_ONCE: usize = if cfg!(test) { 2 } else { 32 };
+/// Objects that one call reads. Each can cost a seek here, and another on each backup, for which writers wait.
+const OBJECTS_PER_CALL: usize = if cfg!(test) { 4 } else { 64 };
 
 /// A question or an order. `step` is that of the round.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Call {
     /// The set's usage of these quotas with its reservations, or of all quotas without.
     Usage(Option<Vec<Project>>),
-    /// See `tags::take_queued`.
+    /// See `tags::acknowledge` and `tags::take_queued`.
     Queued { step: u64, done: Option<(u64, u64)> },
     /// Gives a directory and all its copies their project; to its home.
     TagDirectory { step: u64, dir: Gfid },
@@ -55,7 +56,7 @@ pub struct SetUsage {
 }
 
 impl Call {
-    /// Whether the answer reads whole directories, which must not happen on the thread that serves clients.
+    /// Whether the answer waits for the disk, which must not happen on the thread that serves clients.
     pub fn is_slow(&self) -> bool {
         matches!(self, Call::Queued { .. } | Call::TagEntries { .. })
     }
@@ -65,9 +66,7 @@ impl Call {
 pub async fn serve(volume: &Volume, set: SetId, call: &Call) -> Result<Reply, Stop> {
     match call {
         Call::Usage(projects) => Ok(Reply::Usage(usage(volume.lock().set(set)?, projects.as_deref()))),
-        Call::Queued { step, done } => {
-            in_step(volume, set, *step, |engine, now| tags::take_queued(engine, now, *done)).map(Reply::Queued)
-        }
+        Call::Queued { step, done } => take_queued(volume, set, *step, *done).map(Reply::Queued),
         Call::TagDirectory { step, dir } => {
             let object = ObjectRef { gfid: *dir, home: set };
             let is_home = |engine: &mut SetEngine| match *dir {
@@ -113,18 +112,38 @@ fn in_step<T>(
     work(engine, now)
 }
 
-fn tag_entries(volume: &Volume, set: SetId, step: u64, dir: &Gfid, after: &[u8]) -> Result<Option<Vec<u8>>, Stop> {
-    let mut names = in_step(volume, set, step, |engine, _| Ok(engine.store().scan_names(dir)?))?;
-    names.retain(|name| name[..] > *after);
-    names.sort_unstable();
-    let mut last = None;
-    for some in names[..names.len().min(NAMES_PER_CALL)].chunks(NAMES_AT_ONCE) {
-        match in_step(volume, set, step, |engine, now| tags::tag_entries(engine, now, dir, some)) {
-            Ok(()) => last = some.last(),
-            // The next call meets the obstacle at once, if it is still there.
-            Err(_) if last.is_some() => break,
-            Err(error) => return Err(error),
-        }
+fn take_queued(volume: &Volume, set: SetId, step: u64, done: Option<(u64, u64)>) -> Result<Queued, Stop> {
+    if let Some(mut search) = in_step(volume, set, step, |engine, _| Ok(tags::acknowledge(engine, done)))? {
+        let found = search.walker.step(OBJECTS_PER_CALL)?;
+        search.walker.warm(&found);
+        in_step(volume, set, step, |engine, _| {
+            engine.jobs().start(JobKind::QuotaTags).set_progress(search.walker.progress());
+            tags::queue_found(engine, search, &found);
+            Ok(())
+        })?;
     }
-    Ok(last.filter(|last| names.last() != Some(*last)).cloned())
+    in_step(volume, set, step, tags::take_queued)
+}
+
+fn tag_entries(volume: &Volume, set: SetId, step: u64, dir: &Gfid, after: &[u8]) -> Result<Option<Vec<u8>>, Stop> {
+    let begin =
+        |engine: &mut SetEngine, _| Ok((listings::take(engine, dir, after)?, engine.jobs().start(JobKind::QuotaTags)));
+    let (mut listing, job) = in_step(volume, set, step, begin)?;
+    let (mut has_more, mut tagged, mut result) = (listing.read(OBJECTS_PER_CALL)?, 0, Ok(()));
+    for some in listing.ready.chunks(NAMES_AT_ONCE) {
+        result = in_step(volume, set, step, |engine, now| tags::tag_entries(engine, now, dir, some));
+        if result.is_err() {
+            break;
+        }
+        tagged += some.len();
+    }
+    job.count(tagged as u64, 0);
+    let last = listing.ready.drain(..tagged).next_back();
+    if let Some(last) = last {
+        // Reading on spares a small directory a second call. The next call meets any obstacle that is still there.
+        (listing.after, has_more, result) = (last, listing.read(OBJECTS_PER_CALL)?, Ok(()));
+    }
+    let next = has_more.then(|| listing.after.clone());
+    listings::put_back(volume.lock().set(set)?, dir, listing, has_more);
+    result.map(|()| next)
 }

@@ -11,8 +11,9 @@
 
 use super::ask;
 use super::calls::{Call, Reply};
-use crate::brick::set::Stop;
+use crate::brick::jobs::{Host, Job, JobKind};
 use crate::brick::set::quotas::tags::{self, Queued};
+use crate::brick::set::{SetEngine, Stop};
 use crate::brick::volume::stripes::projects;
 use crate::brick::volume::{PeerCall, PeerReply, Propose, Volume};
 use brickfs_common::attr::Kind;
@@ -21,12 +22,11 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_common::quota::{Project, QuotaAction, Quotas, Scope, Stage};
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// Directories that are visited at once.
 const VISITS_AT_ONCE: usize = 8;
@@ -36,7 +36,6 @@ const VISITS_MAX: u32 = 3;
 const REMEMBERED_MAX: usize = 100_000;
 /// The first and the longest pause before a call is repeated.
 const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(320)];
-const WARN_EVERY: Duration = Duration::from_secs(60);
 
 /// Starts a round that is due, or asks for one if a set has queued something. Call it several times a second.
 pub fn tick(volume: &Volume, propose: &Propose) {
@@ -45,23 +44,36 @@ pub fn tick(volume: &Volume, propose: &Propose) {
         return;
     }
     let (root_home, is_due) = (state.map.root_home, state.quotas.needs_round());
-    let has_work = state.open_sets().any(|it| if is_due { it.id() == root_home } else { tags::queued_count(it) > 0 });
+    let has_work = |it: &&mut SetEngine| if is_due { it.id() == root_home } else { tags::queued_count(it) > 0 };
+    let Some(jobs) = state.open_sets().find(has_work).map(|engine| engine.jobs().clone()) else { return };
     drop(state);
-    if has_work && !volume.shared.is_tagging.swap(true, Ordering::AcqRel) {
-        let job = Job { volume: volume.for_background(), propose: propose.clone() };
-        volume.world().run_apart("brick-quota", Box::pin(async move { job.run(is_due).await }));
+    if !volume.shared.is_tagging.swap(true, Ordering::AcqRel) {
+        let round =
+            Round { volume: volume.for_background(), propose: propose.clone(), job: jobs.start(JobKind::QuotaTags) };
+        volume.world().run_apart("brick-quota", Box::pin(async move { round.run(is_due).await }));
     }
 }
 
 /// The round has to start again, here or on another node.
 struct Interrupted;
 
-struct Job {
+struct Round {
+    job: Job,
     volume: Volume,
     propose: Propose,
 }
 
-impl Drop for Job {
+impl Host for Round {
+    fn is_wanted(&self) -> bool {
+        !self.volume.lock().is_stopped
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        self.volume.world().rest(time)
+    }
+}
+
+impl Drop for Round {
     fn drop(&mut self) {
         self.volume.shared.is_tagging.store(false, Ordering::Release);
     }
@@ -79,14 +91,15 @@ struct Progress {
     has_leftovers: bool,
 }
 
-impl Job {
+impl Round {
     async fn run(&self, is_due: bool) {
         if !is_due {
             self.send(QuotaAction::Retag).await;
         } else if self.run_round().await.is_ok() {
-            return;
+            return self.job.finish();
         }
-        self.volume.world().rest(PAUSES[1]).await;
+        self.job.succeeded();
+        self.job.rest(self, PAUSES[1]).await;
     }
 
     async fn send(&self, action: QuotaAction) -> bool {
@@ -154,18 +167,22 @@ impl Job {
     where
         F: Future<Output = Result<T, Stop>>,
     {
-        let (mut pause, mut warned) = (PAUSES[0], Instant::now());
+        let mut pause = PAUSES[0];
         loop {
-            self.quotas(step)?;
-            match call().await {
-                Ok(result) => return Ok(result),
-                Err(error) if warned.elapsed() >= WARN_EVERY => {
-                    tracing::warn!("the tagging of a quota's files is waiting for a set: {error}");
-                    warned = Instant::now();
-                }
-                Err(_) => {}
+            // Renames wait for a round that is closing.
+            if self.quotas(step)?.round.is_some_and(|round| !round.is_closing) {
+                self.job.pace(self).await;
             }
-            self.volume.world().rest(pause).await;
+            match call().await {
+                Ok(result) => {
+                    self.job.succeeded();
+                    return Ok(result);
+                }
+                // The set is searching its brick.
+                Err(Stop::Failed(Errno::EAGAIN)) => pause = PAUSES[0],
+                Err(error) => _ = self.job.failed(&format!("a set cannot tag its files: {error}")),
+            }
+            self.job.rest(self, pause).await;
             pause = PAUSES[1].min(pause * 2);
         }
     }
