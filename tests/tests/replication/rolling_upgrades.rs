@@ -36,7 +36,7 @@ const FIRST_CLUSTER_VERSION: u32 = 5;
 enum Build {
     /// This build, limited to peer protocol 1.
     First,
-    /// The programs in `BRICKFS_PREVIOUS_RELEASE`, or else this build, limited to peer protocol 2.
+    /// The programs in `BRICKFS_PREVIOUS_RELEASE`, or else this build, limited to peer protocol 3.
     Previous,
     Current,
 }
@@ -46,7 +46,7 @@ impl Build {
     fn versions(self) -> anyhow::Result<(u32, u32)> {
         Ok(match (self, std::env::var_os("BRICKFS_PREVIOUS_RELEASE")) {
             (Build::First, _) => (1, FIRST_CLUSTER_VERSION),
-            (Build::Previous, None) => (2, 6),
+            (Build::Previous, None) => (3, 7),
             (Build::Previous, Some(dir)) => {
                 let version = run(Command::new(PathBuf::from(dir).join("brickd")).arg("--version"))?.ok()?;
                 match version.split_whitespace().nth(1) {
@@ -70,7 +70,7 @@ fn place(program: &str, build: Build, address: String) -> Place {
             let swap = ["sh", "-c", r#"shift; exec "$0" "$@""#, &format!("{dir}/{program}")];
             place.words_before = swap.map(str::to_owned).to_vec();
         }
-        (Build::Previous, Err(_)) => place.args.push("--max-protocol=2".to_owned()),
+        (Build::Previous, Err(_)) => place.args.push("--max-protocol=3".to_owned()),
         (Build::First, _) => place.args.push("--max-protocol=1".to_owned()),
     }
     place
@@ -240,22 +240,22 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
     case(MOUNT, |case| {
         let volume = under_load(case, Build::First, &[], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, 1, 1], FIRST_CLUSTER_VERSION)?;
+            wait_for_versions(&volume.nodes, [4, 1, 1], FIRST_CLUSTER_VERSION)?;
             ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 3));
             eventually_ok("the status names the older nodes", PATIENCE, || {
                 let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
-                ensure!(text.contains(" 1-3") && text.contains("3 is not yet available on node-2, node-3\n"), "{text}");
+                ensure!(text.contains(" 1-4") && text.contains("4 is not yet available on node-2, node-3\n"), "{text}");
                 Ok(())
             })?;
 
             load.restart_as(volume, 2, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, 3, 1], FIRST_CLUSTER_VERSION)?;
+            wait_for_versions(&volume.nodes, [4, 4, 1], FIRST_CLUSTER_VERSION)?;
             ensure!(has_negotiated(&volume.nodes, 1, 3));
             let refusal = create_striped_volume(volume)?.refused(1)?;
             ensure!(refusal.contains("cluster version"), "{refusal}");
 
             load.restart_as(volume, 3, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, 3, 3], CLUSTER_VERSION)
+            wait_for_versions(&volume.nodes, [4, 4, 4], CLUSTER_VERSION)
         })?;
         create_striped_volume(&volume)?.ok().map(drop)
     });
@@ -267,7 +267,7 @@ fn three_nodes_are_upgraded_with_a_rollback_under_load() {
         let (protocol, cluster_version) = Build::Previous.versions()?;
         let volume = under_load(case, Build::Previous, &["--stripe", "3", "--block-size", "64K"], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [3, protocol, protocol], cluster_version)?;
+            wait_for_versions(&volume.nodes, [4, protocol, protocol], cluster_version)?;
             check_previous_brickctl(&volume.nodes)?;
 
             load.restart_as(volume, 1, Build::Previous)?;
@@ -279,7 +279,7 @@ fn three_nodes_are_upgraded_with_a_rollback_under_load() {
             })?;
 
             (1..=3).try_for_each(|node| load.restart_as(volume, node, Build::Current))?;
-            wait_for_versions(&volume.nodes, [3, 3, 3], CLUSTER_VERSION)?;
+            wait_for_versions(&volume.nodes, [4, 4, 4], CLUSTER_VERSION)?;
             check_previous_brickctl(&volume.nodes)?;
             // The older mount and the locks from before the upgrade must also survive restarts at the new cluster version.
             let restarts = if std::env::var_os("BRICKFS_PREVIOUS_RELEASE").is_some() { 3 } else { 1 };
