@@ -1,6 +1,10 @@
 //! What a brick reports about its background jobs.
 
+use crate::cluster::map::VolumeMap;
 use crate::health::{Cause, Fault};
+use crate::ids::SetId;
+use crate::scrub::Statuses;
+use crate::size_text::size;
 use serde::{Deserialize, Serialize};
 
 /// The kinds of background work.
@@ -79,7 +83,67 @@ pub struct JobStatus {
     pub failing: bool,
 }
 
+/// The answer to `brickctl volume jobs`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct JobReport {
+    /// The volume's name.
+    pub volume: String,
+    /// The jobs of all its bricks.
+    pub jobs: Vec<BrickJob>,
+    /// The bricks that are not served or have not answered, as `NODE:PATH`.
+    pub unknown: Vec<String>,
+}
+
+/// A job with its brick.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BrickJob {
+    /// As `NODE:PATH`.
+    pub brick: String,
+    /// The brick's set.
+    pub set: SetId,
+    /// The job.
+    #[serde(flatten)]
+    pub status: JobStatus,
+}
+
+impl JobReport {
+    /// Collects the jobs from what the nodes have reported.
+    pub fn of(map: &VolumeMap, statuses: &Statuses) -> JobReport {
+        let mut report = JobReport { volume: map.name.clone(), jobs: Vec::new(), unknown: Vec::new() };
+        for member in map.live_sets().flat_map(|set| set.bricks()) {
+            let brick = format!("{}:{}", member.node_name, member.path);
+            let Some(reported) = statuses.get(&member.brick).filter(|it| it.online) else {
+                report.unknown.push(brick);
+                continue;
+            };
+            let job = |status| BrickJob { brick: brick.clone(), set: reported.set, status };
+            report.jobs.extend(reported.jobs.iter().cloned().map(job));
+        }
+        report
+    }
+}
+
 impl JobStatus {
+    /// The headings of `cells`.
+    pub const HEADINGS: [&str; 6] = ["Job", "Done", "Objects", "Data", "Rate", "Time left"];
+
+    /// Its row in a table for people.
+    pub fn cells(&self) -> [String; 6] {
+        let time = |seconds: u64| match seconds {
+            0..120 => format!("{seconds} s"),
+            120..7_200 => format!("{} min", seconds / 60),
+            _ => format!("{} h", seconds / 3_600),
+        };
+        [
+            format!("{} {}", self.kind.name(), self.subject).trim_end().to_owned(),
+            self.done_ppm.map_or("-".to_owned(), |ppm| format!("{}%", ppm / 10_000)),
+            self.objects.to_string(),
+            size(self.bytes),
+            format!("{}/s, {}/s", self.objects_per_second, size(self.bytes_per_second)),
+            self.seconds_left.map_or("-".to_owned(), time),
+        ]
+    }
+
     /// The fault of its brick, if the job keeps failing.
     pub fn fault(&self) -> Option<Fault> {
         let cause = self.error.as_ref().filter(|_| self.failing)?;

@@ -196,6 +196,11 @@ pub enum VolumeCommand {
         #[arg(long, value_name = "BRICK")]
         from: Option<String>,
     },
+    /// Show the progress, rate and time left of heals, scrubs and other background jobs
+    Jobs {
+        /// The volume
+        name: String,
+    },
     /// Verify all data against its checksums, and repair damage from the replicas
     Scrub(Scrub),
     /// Limit the space and the number of files of directories

@@ -9,6 +9,7 @@ pub mod client;
 pub mod cluster;
 mod evict;
 pub mod heal;
+mod jobs;
 mod locate;
 pub mod peer;
 mod quota;

@@ -52,6 +52,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::Evict(order) => super::evict::run(global, &door, order)?,
         VolumeCommand::Sync { name } => super::volume_sync::run(global, &door, name)?,
         VolumeCommand::Heal { name, what, from } => return heal::run(global, name, *what, from.clone()),
+        VolumeCommand::Jobs { name } => super::jobs::run(global, &door, name)?,
         VolumeCommand::Quota(order) => return super::quota::run(global, &door, order),
         VolumeCommand::Scrub(order) => return super::scrub::run(global, &door, order),
         VolumeCommand::Set { name, key, value } => {

@@ -2,22 +2,18 @@
 
 use crate::activity::{ActivityReport, MountVersion, View};
 use crate::cluster::backup::{BackupText, Restored};
-use crate::cluster::client_paths::BrokenPath;
 use crate::cluster::heal_report::{HealAction, HealInfo, HealJob};
-use crate::cluster::report::{ClusterReport, NoMajority, RaftReport};
+use crate::cluster::report::{ClusterReport, RaftReport};
 use crate::cluster::resize_plan::SurveyAnswer;
 use crate::cluster::resize_report::{RebalanceAction, RemoveAction, ResizeStatus};
 use crate::cluster::secret_text::SecretText;
-use crate::cluster::set_report::SetReport;
-use crate::cluster::state::{NodeRole, VolumeState};
+use crate::cluster::state::NodeRole;
 use crate::cluster::stop_report::StopReport;
-use crate::health::Problem;
-use crate::ids::{BrickId, ClientId, ClusterId, NodeId, SetId, VolumeId};
+pub use crate::cluster::volume_report::{BrickInfo, BrickReport, OptionValue, VolumeInfo, VolumeStatus, option_values};
+use crate::ids::{ClientId, ClusterId, NodeId};
 use crate::quota::report::{QuotaOrder, QuotaReport};
 use crate::snapshot::report::{SnapshotOrder, SnapshotReport};
-use crate::volume_spec;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The newest version of these forms. An older `brickctl` refuses unknown fields, so a field that is added to an existing reply
@@ -180,6 +176,9 @@ pub enum AdminCall {
         name: String,
         find_paths: bool,
     },
+    VolumeJobs {
+        name: String,
+    },
     VolumeScrubAccept {
         name: String,
         path: String,
@@ -301,6 +300,7 @@ impl AdminCall {
             AdminCall::Snapshot { order, .. } => !matches!(order, SnapshotOrder::List {}),
             AdminCall::VolumeQuota { order, .. } => !matches!(order, QuotaOrder::List { .. }),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => false,
+            AdminCall::VolumeJobs { .. } => false,
             AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} | AdminCall::PeerCanStop { .. } => false,
             AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => false,
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => false,
@@ -332,6 +332,8 @@ pub enum AdminResult {
     Resize(Box<ResizeStatus>),
     /// To `VolumeSurvey`.
     Survey(SurveyAnswer),
+    /// To `VolumeJobs`.
+    Jobs(crate::jobs::JobReport),
     /// To `VolumeScrub` and `VolumeScrubStatus`.
     Scrub(Box<crate::scrub::report::ScrubStatus>),
     /// Quotas with their usage.
@@ -464,179 +466,11 @@ pub struct NodeInfo {
     pub pid: u32,
 }
 
-/// A volume as `volume info` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VolumeInfo {
-    /// Its name.
-    pub name: String,
-    /// Its id.
-    pub id: VolumeId,
-    /// Its type, such as `Distribute`.
-    #[serde(rename = "type")]
-    pub kind: String,
-    /// `started` or `stopped`.
-    pub status: String,
-    /// Bricks of a replica set.
-    pub replica: u16,
-    /// Sets of a stripe group.
-    pub stripe: u16,
-    /// The block size of a striped volume.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub block_bytes: Option<u64>,
-    /// Generation of its layout.
-    pub generation: u64,
-    /// Its bricks in order.
-    pub bricks: Vec<BrickInfo>,
-    /// The options that were set.
-    pub options: BTreeMap<String, String>,
-    /// What its maker should know, in the answer to a create.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub notes: Vec<String>,
-}
-
-/// A brick as `volume info` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BrickInfo {
-    /// Name of its node.
-    pub node: String,
-    /// Its directory there.
-    pub path: String,
-    /// Its set.
-    pub set: SetId,
-    /// Its id.
-    pub brick: BrickId,
-}
-
-/// A volume as `volume status` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct VolumeStatus {
-    /// Its name.
-    pub name: String,
-    /// Whether it is started.
-    pub started: bool,
-    /// Whether everything that should work does.
-    pub healthy: bool,
-    /// Why it is not healthy, worst first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub problems: Vec<Problem>,
-    /// All looks well to this node, but the leader has not confirmed that it knows the newest state: not healthy.
-    #[serde(default)]
-    pub may_be_old: bool,
-    /// Its bricks in order.
-    pub bricks: Vec<BrickReport>,
-    /// Its sets in order, if they have several bricks each.
-    #[serde(default)]
-    pub sets: Vec<SetReport>,
-    /// Too few voters are there for anybody to lead the cluster: nobody decides how its sets go on.
-    #[serde(default)]
-    pub no_majority: Option<NoMajority>,
-    /// Mounts that cannot reach the primaries of some sets.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub broken_paths: Vec<BrokenPath>,
-}
-
-/// How one brick is.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BrickReport {
-    /// Name of its node.
-    pub node: String,
-    /// Its directory there.
-    pub path: String,
-    /// Its set.
-    pub set: SetId,
-    /// Its id.
-    pub brick: BrickId,
-    /// Whether it is served.
-    pub online: bool,
-    /// Why not.
-    pub error: Option<String>,
-    /// Size of its file system.
-    pub total_bytes: u64,
-    /// What is free there.
-    pub free_bytes: u64,
-    /// Its file system has reached the reserve, so its set refuses new data.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub full: bool,
-    /// What was found damaged, by gfid and path.
-    pub damage: Vec<String>,
-    /// It is being looked through for what a loss of power left; it is served meanwhile.
-    pub mending: bool,
-    /// Checksums are being computed for its existing data. Since admin version 3.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub building_checksums: bool,
-    /// What it has sent to other members of its set to heal them, since it was opened.
-    #[serde(default)]
-    pub heal_sent_bytes: u64,
-    /// While it is being brought in sync: how much is left, in objects, names and pieces of data. It may grow.
-    #[serde(default)]
-    pub left: Option<u64>,
-}
-
-/// One option as `volume get` shows it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct OptionValue {
-    /// Its name.
-    pub key: String,
-    /// The value in force.
-    pub value: String,
-    /// Whether that is the default.
-    pub is_default: bool,
-    /// What it does.
-    pub help: String,
-}
-
-impl From<&VolumeState> for VolumeInfo {
-    fn from(volume: &VolumeState) -> VolumeInfo {
-        let brick_of = |set: SetId, member: &crate::cluster::map::MemberMap| BrickInfo {
-            node: member.node_name.clone(),
-            path: member.path.clone(),
-            set,
-            brick: member.brick,
-        };
-        let sets = volume.map.sets.iter();
-        VolumeInfo {
-            name: volume.map.name.clone(),
-            id: volume.map.id,
-            kind: volume.type_name().to_owned(),
-            status: if volume.started { "started" } else { "stopped" }.to_owned(),
-            replica: volume.replica,
-            stripe: volume.stripe,
-            block_bytes: volume.map.stripes.map(|stripes| stripes.block_bytes),
-            generation: volume.map.layout.generation,
-            bricks: sets.flat_map(|set| set.members.iter().map(|member| brick_of(set.id, member))).collect(),
-            options: volume.map.options.clone(),
-            notes: Vec::new(),
-        }
-    }
-}
-
-/// The values in force of one option or of all.
-pub fn option_values(
-    options: &BTreeMap<String, String>,
-    key: Option<&str>,
-) -> Result<Vec<OptionValue>, volume_spec::BadOption> {
-    if let Some(key) = key {
-        volume_spec::find_option(key)?;
-    }
-    let wanted = volume_spec::OPTIONS.iter().filter(|option| key.is_none_or(|key| key == option.key));
-    Ok(wanted
-        .map(|option| OptionValue {
-            key: option.key.to_owned(),
-            value: options.get(option.key).map_or(option.default, String::as_str).to_owned(),
-            is_default: !options.contains_key(option.key),
-            help: format!("{} ({})", option.help, option.kind.describe()),
-        })
-        .collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volume_spec;
+    use std::collections::BTreeMap;
 
     #[test]
     fn calls_have_a_fixed_form_and_unknown_fields_are_refused() {

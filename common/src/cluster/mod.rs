@@ -22,4 +22,5 @@ pub mod state;
 pub mod stop_report;
 pub mod stored;
 pub mod token;
+mod volume_report;
 pub mod voters;

@@ -201,6 +201,7 @@ fn figures_of_brick(volume: &VolumeState, brick: &BrickStatus, activity: Option<
         is_mending: brick.is_mending,
         heal_sent_bytes: brick.heal_sent_bytes,
         checksums: checksum_figures(volume, brick),
+        jobs: brick.jobs.clone(),
         operations: activity.map(|activity| activity.operations(brick.set)).unwrap_or_default(),
     }
 }

@@ -17,7 +17,9 @@ use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::cluster::voters::count_voters;
 use brickfs_common::health::{Cause, Observed, ObservedRaft};
 use brickfs_common::ids::NodeId;
+use brickfs_common::jobs::JobReport;
 use brickfs_common::scrub::report::{Damage, list_damage};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -223,4 +225,16 @@ pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<Vol
         broken_paths: volume.broken_paths.clone(),
         no_majority: observed.raft.no_majority,
     })
+}
+
+/// The background jobs of a volume's bricks.
+pub fn jobs(manager: &Manager, name: &str) -> anyhow::Result<JobReport> {
+    let Assessment { observed, state, .. } = assess(manager, Purpose::Volume(name))?;
+    let volume = &observed.volumes[0];
+    anyhow::ensure!(volume.state.started, "volume '{name}' is stopped: start it first");
+    let mut statuses = volume.bricks.clone();
+    // An older release does not report its jobs.
+    let is_older = |node| state.nodes.get(node).is_some_and(|it| it.supports < CLUSTER_VERSION_0_4);
+    volume.state.members().filter(|it| is_older(&it.node)).for_each(|it| drop(statuses.remove(&it.brick)));
+    Ok(JobReport::of(&volume.state.map, &statuses))
 }

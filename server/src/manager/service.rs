@@ -115,7 +115,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::ClientList {} | AdminCall::RotateCaStatus {} | AdminCall::InspectHosts {} => return None,
         AdminCall::VolumeHeal { .. } | AdminCall::VolumeHealBegin { .. } => return None,
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeSync { .. } => return None,
-        AdminCall::VolumeScrubStatus { .. } => return None,
+        AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeJobs { .. } => return None,
     })
 }
 

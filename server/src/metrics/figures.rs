@@ -4,6 +4,7 @@ use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::activity::{LeaseCounts, Traffic};
 use brickfs_common::cluster::resize_report::ResizeStatus;
 use brickfs_common::health::Verdict;
+use brickfs_common::jobs::JobStatus;
 use brickfs_common::quota::report::QuotaRow;
 use brickfs_common::scrub::damage::LedgerStatus;
 use serde::{Deserialize, Serialize};
@@ -123,6 +124,8 @@ pub struct BrickFigures {
     pub heal_sent_bytes: u64,
     /// Its checksums, if it has them.
     pub checksums: Option<ChecksumFigures>,
+    /// Its background jobs.
+    pub jobs: Vec<JobStatus>,
     /// The requests that it has served, by operation.
     #[serde(skip)]
     pub operations: BTreeMap<String, OperationStats>,

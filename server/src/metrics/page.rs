@@ -9,6 +9,7 @@ use brickfs_common::cluster::resize_report::{Operation, ResizeState, ResizeStatu
 use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::cluster::state::{NodeRole, VolumeState};
 use brickfs_common::health::{Cause, Health, Impact, PROBLEMS_SHOWN, Problem, Verdict};
+use brickfs_common::jobs::JobStatus;
 use brickfs_common::quota::report::{QuotaRow, QuotaState, WARN_PERCENT};
 use brickfs_common::size_text::size;
 use brickfs_common::volume_spec::has_checksums;
@@ -20,6 +21,8 @@ use std::sync::Arc;
 const SETS_MAX: usize = 128;
 /// The same for quotas, of which the fullest are chosen.
 const QUOTAS_SHOWN: usize = 50;
+/// The same for jobs, of which the failing ones come first.
+const JOBS_SHOWN: usize = 50;
 
 /// The cluster as one node sees it.
 pub struct Overview {
@@ -191,9 +194,37 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict) -> M
                 }
             }
             @if hidden > 0 { p.faint { (hidden) " more sets are listed by 'brickctl volume status'." } }
+            (jobs(volume, figures))
             @if let Some(it) = &figures.snapshots { (snapshots(it)) }
             @if !figures.quotas.is_empty() { (quotas(&figures.quotas)) }
         }
+    }
+}
+
+fn jobs(volume: &VolumeState, figures: &VolumeFigures) -> Markup {
+    let bricks = volume.map.live_sets().flat_map(SetMap::bricks).filter_map(|it| Some((it, figures_of(it, figures)?)));
+    let mut jobs: Vec<_> = bricks.flat_map(|(member, brick)| brick.jobs.iter().map(move |job| (member, job))).collect();
+    jobs.sort_by_key(|(_, job)| !job.failing);
+    html! {
+        @if !jobs.is_empty() {
+            table.jobs {
+                tr { th { "Brick" } @for heading in JobStatus::HEADINGS { th { (heading) } } th { "State" } }
+                @for (member, job) in jobs.iter().take(JOBS_SHOWN) {
+                    tr {
+                        td.brick { (member.node_name) ":" (member.path) }
+                        @for cell in job.cells() { td { (cell) } }
+                        td {
+                            @match &job.error {
+                                Some(error) if job.failing => { (Badge::Bad("failing")) p { (error) } },
+                                Some(error) => { (Badge::Warn("retrying")) p { (error) } },
+                                None => (Badge::Good("running")),
+                            }
+                        }
+                    }
+                }
+            }
+        }
+        @if jobs.len() > JOBS_SHOWN { p.faint { "'brickctl volume jobs' lists all " (jobs.len()) " jobs." } }
     }
 }
 

@@ -56,6 +56,7 @@ impl Collector for Figures {
         text.snapshots(&nested(&volumes, |volume| volume.snapshots.as_slice(), |_| Vec::new()))?;
         text.bricks(&bricks)?;
         text.checksums(&bricks)?;
+        text.jobs(&bricks)?;
         text.operations(&bricks)
     }
 }
@@ -216,6 +217,26 @@ impl Text<'_> {
         self.gauges("brick_mending", help, bricks, |brick| u64::from(brick.is_mending))?;
         let help = "Heal traffic that the brick has sent to other replicas since it was opened.";
         self.gauges("brick_heal_sent_bytes", help, bricks, |brick| brick.heal_sent_bytes)
+    }
+
+    fn jobs(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {
+        let mut jobs = Vec::new();
+        for (labels, brick) in bricks {
+            jobs.extend(
+                brick.jobs.iter().map(|it| (with(&with(labels, "kind", it.kind.name()), "subject", &it.subject), it)),
+            );
+        }
+        self.gauges("job_failing", "Whether the background job keeps failing.", &jobs, |it| u64::from(it.failing))?;
+        self.gauges("job_objects", "Files, directories and names that it has handled.", &jobs, |it| size(it.objects))?;
+        self.gauges("job_bytes", "Data that it has handled.", &jobs, |it| size(it.bytes))?;
+        self.gauges("job_objects_per_second", "Its recent rate of objects.", &jobs, |it| size(it.objects_per_second))?;
+        self.gauges("job_bytes_per_second", "Its recent rate of data.", &jobs, |it| size(it.bytes_per_second))?;
+        jobs.retain(|(_, it)| it.done_ppm.is_some());
+        self.gauges("job_done_ratio", "Its estimated progress.", &jobs, |it| {
+            f64::from(it.done_ppm.unwrap_or(0)) / 1e6
+        })?;
+        jobs.retain(|(_, it)| it.seconds_left.is_some());
+        self.gauges("job_left_seconds", "Its estimated time left.", &jobs, |it| size(it.seconds_left.unwrap_or(0)))
     }
 
     fn checksums(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {

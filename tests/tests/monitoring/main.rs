@@ -2,6 +2,7 @@
 
 mod activity;
 mod health;
+mod jobs;
 mod metrics;
 mod status_page;
 mod watched;
