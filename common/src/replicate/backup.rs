@@ -87,7 +87,11 @@ fn healed_again(base: &Base, position: Position, key: Key) -> Vec<Key> {
 fn has_dropped_answer(base: &Base, message: &ToMember) -> bool {
     let position = match message {
         ToMember::Heal { position, key: Key::Touch { .. }, .. } => *position,
-        ToMember::TakeOut { position, .. } if base.journal.lost_power() => *position,
+        ToMember::TakeOut { position, .. } | ToMember::Offer { position, offer: Offer::Names(_) }
+            if base.journal.lost_power() =>
+        {
+            *position
+        }
         _ => return false,
     };
     position > base.journal.mark() && base.journal.has(position) && base.journal.keys_at(position).is_none()
