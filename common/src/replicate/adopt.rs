@@ -170,11 +170,12 @@ impl Primary {
         leaving.map(|(brick, _)| *brick).filter(|_| self.adopting == Adopting::Done).collect()
     }
 
-    /// Asks the driver for what is in doubt here.
+    /// Asks the driver for what is in doubt here. After a power loss that would be seconds of effects with their data. The
+    /// heal brings all of them, with their results, so none is sent.
     pub(super) fn load(base: &mut Base) {
         let mark = base.journal.mark();
         let lost_power = base.journal.lost_power();
-        let counted = base.journal.above(mark).filter(|(_, _, did)| counts(*did, lost_power));
+        let counted = base.journal.above(mark).filter(|(_, _, did)| !lost_power && counts(*did, false));
         let positions = counted.map(|(position, _, _)| position).collect();
         base.out.push(Action::Load { positions });
     }

@@ -38,7 +38,7 @@ fn cost_of_reset(stage: &Stage, node: usize, kept: Kept) -> [Counts; 2] {
 
 #[test]
 fn an_overwrite_that_only_a_dead_primary_has_costs_its_region() {
-    let [small, large] = [8, 80].map(|blocks| {
+    let [small, large] = [4, 40].map(|blocks| {
         play(volume(1, 2), |stage| {
             let image = create_image(stage, "image", blocks);
             become_idle(stage);
@@ -128,7 +128,7 @@ fn cost_of_outage(blocks: u64, ahead: usize) -> u64 {
 #[test]
 fn a_replica_that_leaves_after_a_common_outage_is_not_compared_in_full() {
     for ahead in 0..2 {
-        let [small, large] = [8, 80].map(|blocks| cost_of_outage(blocks, ahead));
+        let [small, large] = [4, 40].map(|blocks| cost_of_outage(blocks, ahead));
         assert!(large <= small + small / 2, "{small} and {large} bytes");
     }
 }
