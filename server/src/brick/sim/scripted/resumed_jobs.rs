@@ -154,13 +154,16 @@ fn an_interrupted_rebalance_does_not_look_at_the_earlier_files_again() {
                 stage.take_counts(stage.primary(0));
                 stage.release(reports);
                 stage.until_resized();
-                let stats = stage.take_counts(stage.primary(0)).stats;
+                let counts = stage.take_counts(stage.primary(0));
                 assert!(moved.iter().all(|entry| stage.find(*entry).unwrap().home == SetId(2)));
-                stats
+                counts
             })
         });
-        eprintln!("{replicas} replicas: {small} and {large} inodes were read");
-        assert!(large < small + 60);
+        eprintln!("{replicas} replicas: {small:?} and {large:?}");
+        // The simulator sorts nine names at a time, so a whole pass would list the larger directory twelve times.
+        assert!(large.entries < small.entries + 3 * SIZES[1] as u64);
+        // With replicas, the upkeep's calls would hide those of a pass.
+        assert!(replicas > 1 || large.stats < small.stats + 40);
     }
 }
 
