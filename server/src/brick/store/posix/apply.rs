@@ -17,6 +17,7 @@ use crate::brick::store::WritableFile as _;
 use crate::brick::store::WritableStore as _;
 use crate::brick::store::files::FileStore as _;
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::walker::replace_handle;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
@@ -290,7 +291,9 @@ impl PosixStore {
     /// Writes a directory's handle, replacing an older one at once.
     pub(super) fn put_dir_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
         self.make_bucket(gfid)?;
-        put_symlink(&self.tmp, &self.handles, dir_handle_path(gfid).as_bytes(), &dir_handle_text(parent, name))
+        replace_handle(gfid, || {
+            put_symlink(&self.tmp, &self.handles, dir_handle_path(gfid).as_bytes(), &dir_handle_text(parent, name))
+        })
     }
 
     fn link(&mut self, gfid: Gfid, place: &Place, at: &Stamp) -> Result<(), Errno> {

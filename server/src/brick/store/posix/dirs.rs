@@ -6,6 +6,7 @@ use super::{PosixStore, dir_handle_path, errno, open_dir, own_names};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta};
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::walker::replace_handle;
 use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -109,7 +110,8 @@ impl PosixStore {
         }
         for (gfid, _) in dirs {
             self.make_bucket(gfid)?;
-            fs::renameat(&self.tmp, next(gfid), &self.handles, dir_handle_path(gfid)).map_err(errno)?;
+            replace_handle(gfid, || fs::renameat(&self.tmp, next(gfid), &self.handles, dir_handle_path(gfid)))
+                .map_err(errno)?;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@
 //! that loses its last name, may be missed. `Names` and `SortedNames` list a directory.
 
 mod names;
+mod replacing;
 #[cfg(test)]
 mod tests;
 mod window;
@@ -17,6 +18,7 @@ use super::posix::{errno, handle_path};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 pub use names::{Names, SortedNames, find_dir};
+pub use replacing::replace_handle;
 use rustix::fs::{AtFlags, OFlags};
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -220,8 +222,11 @@ fn read_bucket(dot: &File, bucket: [u8; 2]) -> Result<Vec<Found>, Errno> {
             _ => None,
         }
     };
-    let names = names_in(dot, &format!("handles/{:02x}/{:02x}", bucket[0], bucket[1]))?;
-    let mut found: Vec<Found> = names.iter().filter_map(parse).collect();
+    let path = format!("handles/{:02x}/{:02x}", bucket[0], bucket[1]);
+    let (names, replaced) = replacing::watch(bucket, || names_in(dot, &path));
+    let mut found: Vec<Found> = names?.iter().filter_map(parse).collect();
+    let is_here = |gfid: &Gfid| fs::statat(dot, format!("{path}/{}.d", gfid.hex()), AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    found.extend(replaced.into_iter().filter(is_here).map(|gfid| Found { gfid, area: Area::Dirs }));
     found.sort_unstable();
     Ok(found)
 }

@@ -87,3 +87,12 @@ fn names_and_claims_are_merged_in_order() {
     assert_eq!(std::iter::from_fn(|| unsorted.step(7).unwrap()).flatten().count(), 110);
     assert_eq!(Vec::from_iter(std::iter::from_fn(|| sorted.step(7).unwrap()).flatten()), all[10..]);
 }
+
+#[test]
+fn a_listing_learns_of_each_replaced_handle_that_overlaps_it() {
+    let [before, around, within, elsewhere] =
+        [0xabcd1, 0xabcd2, 0xabcd3, 0xabce0].map(|it: u128| Gfid((it << 108).to_be_bytes()));
+    replace_handle(&before, || ());
+    let list = || [within, elsewhere].iter().for_each(|gfid| replace_handle(gfid, || ()));
+    assert_eq!(replace_handle(&around, || replacing::watch([0xab, 0xcd], list)).1, [around, within].into());
+}
