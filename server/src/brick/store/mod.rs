@@ -190,10 +190,6 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + usage::UsageStore
     /// and whether it has all reached the disks.
     fn commits(&mut self) -> Result<Vec<(TxId, Commitment, bool)>, Errno>;
 
-    /// The objects whose gfids begin with a byte, and whether they are directories. A directory may have
-    /// gone and left its handle.
-    fn handles(&self, first: u8) -> Result<Vec<(Gfid, bool)>, Errno>;
-
     /// The directories that claims of names in them are kept for.
     fn claim_parents(&self) -> Result<Vec<Gfid>, Errno>;
 

@@ -6,8 +6,7 @@ use super::copies::{self, handover};
 use super::dirs::{limbo_gfid, read_meta_of_dir};
 use super::freeing::unlink_last;
 use super::{
-    PosixStore, ReadError, dir_handle_path, errno, handle_path, open_dir, own_names, proc_path, read_meta, records,
-    redo, tracked,
+    PosixStore, ReadError, dir_handle_path, errno, handle_path, own_names, proc_path, read_meta, records, redo, tracked,
 };
 use crate::brick::records::effect::{Claim, Commitment, Effect, Stamp, Step};
 use crate::brick::records::handover::{Image, PieceReader};
@@ -341,24 +340,6 @@ impl BrickStore for PosixStore {
         let records = self.tx_records.commits(&mut damage);
         damage.into_iter().for_each(|line| self.report_damage(line));
         records
-    }
-
-    fn handles(&self, first: u8) -> Result<Vec<(Gfid, bool)>, Errno> {
-        let bucket = match open_dir(&self.handles, format!("{first:02x}").as_bytes()) {
-            Ok(bucket) => bucket,
-            Err(Errno::ENOENT) => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
-        let mut found = Vec::new();
-        for second in own_names(&bucket)? {
-            let names = own_names(&open_dir(&bucket, &second)?)?;
-            found.extend(names.iter().filter_map(|name| {
-                let name = std::str::from_utf8(name).ok()?;
-                let (hex, is_dir) = name.strip_suffix(".d").map_or((name, false), |hex| (hex, true));
-                Some((hex.parse().ok()?, is_dir))
-            }));
-        }
-        Ok(found)
     }
 
     fn claim_parents(&self) -> Result<Vec<Gfid>, Errno> {

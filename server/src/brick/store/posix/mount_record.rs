@@ -179,10 +179,10 @@ impl MountRecord {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
+    use crate::brick::store::WritableStore as _;
     use crate::brick::store::condition::BrickCondition as _;
     use crate::brick::store::log::EffectLog;
     use crate::brick::store::posix::PosixStore;
-    use crate::brick::store::{BrickStore as _, WritableStore as _};
     use brickfs_common::ids::{Gfid, SetId};
 
     /// A new brick for one test.
@@ -241,7 +241,6 @@ pub(super) mod tests {
         store.note_clean();
         assert_eq!(noted(), CLEAN);
         assert!(!open().lost_power() && noted() != CLEAN);
-        assert!(store.handles(7).unwrap().is_empty());
         std::fs::remove_dir_all(&scratch).unwrap();
     }
 }

@@ -7,6 +7,7 @@ use crate::brick::store::WritableStore as _;
 use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise};
 use crate::brick::store::log::EffectLog;
 use crate::brick::store::posix::PosixStore;
+use crate::brick::store::walker::{Area, Found, Walker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClusterId, Gfid, SetId, VolumeId};
@@ -127,11 +128,12 @@ impl Brick {
     pub fn problems(&mut self) -> Vec<String> {
         self.reopen();
         let mut problems = Vec::new();
-        for first in 0..=u8::MAX {
-            for (gfid, is_dir) in self.store.handles(first).unwrap() {
+        let mut walker = Walker::new(&self.store.path, Area::HANDLES, Walker::START);
+        while walker.position().is_some() {
+            for Found { gfid, area } in walker.step(64).unwrap().into_iter().filter(|it| it.gfid != Gfid::ROOT) {
                 let meta = self.store.meta(&gfid);
                 let is_parked = self.store.parked_dirs.contains(&gfid) || self.store.parked_links.contains_key(&gfid);
-                match is_dir {
+                match area == Area::Dirs {
                     true if !is_parked && meta.is_err() => problems.push(format!("no directory {gfid}: {meta:?}")),
                     false if meta.is_err() => problems.push(format!("no file {gfid}: {meta:?}")),
                     false if self.store.link_count(&gfid) == Ok(0) && !is_parked => {
