@@ -10,9 +10,11 @@ use tokio::time::Instant;
 const HEAL_WEIGHT: f64 = 9.0;
 /// Shorter rests are saved up, because timers are not precise enough for them.
 const REST_MIN: Duration = Duration::from_millis(20);
-/// A step that met a stalled disk is not followed by a longer rest than this.
+/// A step that met a stalled disk counts as no longer than this.
+const STEP_MAX: Duration = Duration::from_secs(5);
+/// A longer rest is taken in parts, so that a larger share ends it.
 const REST_MAX: Duration = Duration::from_secs(10);
-/// A job that has not finished a step this long after its rest leaves its share to the others.
+/// A job that is this late with its next step leaves its share to the others.
 const ACTIVE_FOR: Duration = Duration::from_secs(1);
 
 /// The shares of a disk's time that the volume's options allow, each from 0 to 1.
@@ -56,13 +58,16 @@ impl Budget {
 /// What one job owes.
 pub(super) struct Account {
     owed: Duration,
+    /// The share and the length of its last step.
+    share: f64,
+    step: Duration,
     active_until: Instant,
     working_since: Instant,
 }
 
 impl Account {
     pub fn new(now: Instant) -> Account {
-        Account { owed: Duration::ZERO, active_until: now, working_since: now }
+        Account { owed: Duration::ZERO, share: 1.0, step: Duration::ZERO, active_until: now, working_since: now }
     }
 
     pub fn is_active(&self, now: Instant) -> bool {
@@ -74,11 +79,16 @@ impl Account {
         now - std::mem::replace(&mut self.working_since, now)
     }
 
-    /// The rest that keeps the job within its share.
+    /// The rest that keeps the job within its share, or the next part of it.
     pub fn charge(&mut self, worked: Duration, share: f64, now: Instant) -> Duration {
-        self.owed += worked.mul_f64(1.0 / share - 1.0);
-        let rest = if self.owed < REST_MIN { Duration::ZERO } else { std::mem::take(&mut self.owed).min(REST_MAX) };
-        self.active_until = now + rest + ACTIVE_FOR;
+        if std::mem::replace(&mut self.share, share) < share {
+            self.owed = Duration::ZERO;
+        }
+        self.owed = (self.owed + worked.mul_f64(1.0 / share - 1.0)).min(STEP_MAX.mul_f64(1.0 / share - 1.0));
+        let rest = if self.owed < REST_MIN { Duration::ZERO } else { self.owed.min(REST_MAX) };
+        self.owed -= rest;
+        self.step = if worked.is_zero() { self.step } else { worked.min(STEP_MAX) };
+        self.active_until = now + rest + self.step + ACTIVE_FOR;
         rest
     }
 }

@@ -44,7 +44,10 @@ impl Job {
                     self.finish();
                     return true;
                 }
-                Ok(Step::More) => self.charge(self.lap()),
+                Ok(Step::More) => {
+                    self.pace(host).await;
+                    continue;
+                }
                 Ok(Step::Wait(time)) => time,
                 Err(cause) => self.failed(&cause),
             };
@@ -56,7 +59,11 @@ impl Job {
 
     /// Keeps to the budget in the middle of a step that cannot be split. Returns whether the job is still wanted.
     pub async fn pace(&self, host: &dyn Host) -> bool {
-        self.rest(host, self.charge(self.lap())).await;
+        let mut rest = self.charge(self.lap());
+        while !rest.is_zero() && host.is_wanted() {
+            self.rest(host, rest).await;
+            rest = self.charge(Duration::ZERO);
+        }
         host.is_wanted()
     }
 

@@ -48,7 +48,6 @@ struct Entry {
     account: budget::Account,
     holders: usize,
     released_at: Instant,
-    saved_at: Instant,
     is_finished: bool,
 }
 
@@ -56,7 +55,7 @@ impl Entry {
     fn new() -> Entry {
         let now = Instant::now();
         let (meter, account) = (Meter::new(now), budget::Account::new(now));
-        Entry { meter, account, holders: 0, released_at: now, saved_at: now, is_finished: false }
+        Entry { meter, account, holders: 0, released_at: now, is_finished: false }
     }
 
     fn was_held_within(&self, time: Duration) -> bool {

@@ -8,12 +8,8 @@ use crate::brick::store::fs;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::path::PathBuf;
-use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
-
-/// Each save costs two flushes.
-const SAVE_EVERY: Duration = Duration::from_millis(if cfg!(test) { 20 } else { 5_000 });
 
 impl Job {
     fn file(&self) -> PathBuf {
@@ -27,17 +23,6 @@ impl Job {
         let (_, counts, position) = postcard::from_bytes::<(u64, _, P)>(body).ok().filter(|saved| saved.0 == run)?;
         self.with(|entry| entry.meter.restore(counts, Instant::now()));
         Some(position)
-    }
-
-    /// True once every few seconds.
-    pub fn is_save_due(&self) -> bool {
-        self.with(|entry| {
-            let is_due = entry.saved_at.elapsed() >= SAVE_EVERY;
-            if is_due {
-                entry.saved_at = Instant::now();
-            }
-            is_due
-        })
     }
 
     /// Saves a position durably. The work before it must be durable already.

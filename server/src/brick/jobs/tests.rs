@@ -87,3 +87,13 @@ fn a_position_is_loaded_only_if_it_is_intact_and_of_the_same_run() {
     std::fs::write(brick.path().join(".brickfs/job-scrub"), bytes).unwrap();
     assert_eq!(job().load::<u8>(7), None);
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_long_steps_of_a_slow_disk_keep_to_the_budget() {
+    let (jobs, start) = (Jobs::new(Path::new("/")), Instant::now());
+    jobs.set_budget(Budget::of(&[("job-budget".to_owned(), "5%".to_owned())].into()));
+    let job = jobs.start(JobKind::Sweep);
+    sleep(Duration::from_secs(2)).await;
+    job.pace(&Until(after(100))).await;
+    assert_eq!(start.elapsed().as_secs(), 40);
+}

@@ -179,7 +179,11 @@ impl Round {
                     return Ok(result);
                 }
                 // The set is searching its brick.
-                Err(Stop::Failed(Errno::EAGAIN)) => pause = PAUSES[0],
+                Err(Stop::Failed(Errno::EAGAIN)) => {
+                    self.job.succeeded();
+                    self.job.pace(self).await;
+                    pause = PAUSES[0];
+                }
                 Err(error) => _ = self.job.failed(&format!("a set cannot tag its files: {error}")),
             }
             self.job.rest(self, pause).await;
