@@ -109,6 +109,11 @@ impl Journal {
         self.is_full_copy = true;
     }
 
+    /// Whether the whole brick is being copied.
+    pub fn is_full_copy(&self) -> bool {
+        self.is_full_copy
+    }
+
     /// Ends a full copy, if one is running, and returns the floor that the index needs to be complete again.
     pub fn end_full_copy(&mut self) -> Option<Position> {
         std::mem::take(&mut self.is_full_copy).then_some(self.index.fed_to())

@@ -2,7 +2,7 @@
 //! logged before it is made.
 
 use super::catch_up::reads::{self, Read};
-use super::catch_up::{job, pages};
+use super::catch_up::{job, pages, space};
 use super::heal::{self, Heal};
 use super::key_listing::{self, Wanted};
 use super::resend::load;
@@ -120,7 +120,7 @@ fn perform_heal(shard: &impl Shard, engine: &mut SetEngine, action: Action) -> R
             reads::start(shard, engine, step(from, stream, position), Read::Match(offer))
         }
         Action::TakeOver { stream, from, position, key, content } => {
-            heal::take_over(engine, step(from, stream, position), &key, &content)?
+            space::take_over(shard, engine, step(from, stream, position), &key, &content)?
         }
         Action::TakeOut { stream, from, position, keys } => {
             heal::take_out(engine, step(from, stream, position), &keys)?

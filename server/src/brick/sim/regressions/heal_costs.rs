@@ -178,3 +178,26 @@ fn a_heal_that_keeps_failing_shows_its_cause() {
         assert!(heal_job(stage).is_none() && stage.in_sync(0).len() == 2);
     });
 }
+
+#[test]
+fn a_full_heal_needs_no_room_for_both_deleted_and_new_files() {
+    play(volume(1, 2), |stage| {
+        let create = || Vec::from_iter(create_files(stage, 40).into_iter().inspect(|it| fill(stage, it.1, 1)));
+        let (old, disks) = (create(), &stage.cluster.nodes[1].disks);
+        age(stage);
+        let restore = disks.lock().snapshot();
+        old.into_iter().for_each(|(name, _)| _ = stage.run(unlink(name)));
+        create();
+        // The change index forgets all this.
+        (0..2).for_each(|_| age(stage));
+        stage.kill(1);
+        stage.until(|| stage.in_sync(0) == [0]);
+        restore(&mut disks.lock());
+        stage.fill_disk(1, 0, Some(25 * CHUNK as u64));
+        let seen = watch(stage);
+        stage.boot(1);
+        until_healed(stage);
+        assert!(seen.lock().unwrap().longest_page > 0, "the heal was a full one");
+        stage.fill_disk(1, 0, None);
+    });
+}

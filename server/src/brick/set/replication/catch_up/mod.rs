@@ -5,12 +5,14 @@
 //! | `reads` | waits for the disk before a step takes the lock |
 //! | `offers` | lets a replica keep the data and names that are right |
 //! | `pages` | lists a brick for a full heal |
+//! | `space` | frees deleted files early in a full heal |
 //! | `job` | progress, failures, the disk budget and the stored checkpoint |
 
 pub mod job;
 mod offers;
 pub(super) mod pages;
 pub(super) mod reads;
+pub(super) mod space;
 
 use super::Replica;
 use super::shard::ShardState;
