@@ -367,7 +367,8 @@ fn open_member(
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
     let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !scan_record::is_pending(&engine);
     // A full heal brings the files before their names.
-    let checkpoint = load_checkpoint(&engine, member.incarnation).filter(|_| !set.in_sync.contains(&member.brick));
+    let is_outdated = set.in_sync.contains(&member.brick) || reading.lost_at.is_some() || older.is_some();
+    let checkpoint = load_checkpoint(&engine, member.incarnation, is_outdated);
     let is_being_filled = checkpoint.is_some() || set.fresh.contains(&member.brick);
     if is_whole && !is_being_filled && has_no_name && engine.store().has_nameless_file() == Ok(true) {
         older = OlderCopy::look(&dot_dir, Some(set.epoch))?;

@@ -135,9 +135,14 @@ fn checkpoint_job(jobs: &Jobs) -> Job {
     job
 }
 
-/// The checkpoint that an earlier process has stored on this incarnation of the brick.
-pub fn load_checkpoint(engine: &SetEngine, incarnation: u64) -> Option<Box<Checkpoint>> {
-    checkpoint_job(engine.jobs()).load(incarnation)
+/// The checkpoint that an earlier process has stored on this incarnation of the brick. An outdated one is deleted.
+pub fn load_checkpoint(engine: &SetEngine, incarnation: u64, is_outdated: bool) -> Option<Box<Checkpoint>> {
+    let job = checkpoint_job(engine.jobs());
+    let checkpoint = job.load(incarnation)?;
+    if is_outdated {
+        job.forget_position();
+    }
+    (!is_outdated).then_some(checkpoint)
 }
 
 /// Stores a checkpoint, unless the disk is still busy with the previous one.
