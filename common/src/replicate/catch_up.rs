@@ -28,6 +28,8 @@ use crate::ids::Gfid;
 pub const PIECE_BYTES: u64 = 256 << 10;
 /// Steps in flight for the data of one file.
 const STEPS_PER_FILE_MAX: usize = 4;
+/// Deferred writes that are remembered as differing. Each can split a step in three.
+const DIFFERING_MAX: usize = 1_024;
 /// Names taken out at once.
 const TAKE_OUT_MAX: usize = 64;
 /// Keys that are looked at for one that is free; the others come later.
@@ -98,7 +100,8 @@ impl HealPlan {
     pub fn add_missing<'a>(&mut self, keys: impl IntoIterator<Item = &'a Key>) {
         for key in keys {
             self.add([key]);
-            if matches!(key, Key::Data { gfid, .. } if self.dirty.has_data(gfid)) {
+            let has_room = self.differing.len() < DIFFERING_MAX;
+            if matches!(key, Key::Data { gfid, end, .. } if self.dirty.has_data(gfid) && (has_room || *end == TO_END)) {
                 self.differing.insert(key);
             }
         }
@@ -367,6 +370,16 @@ mod tests {
         assert!(!plan.may_be_equal(&pieces(7, 8)) && plan.may_be_equal(&pieces(8, 100)));
         assert_eq!(steps(&mut plan), [pieces(0, 4), pieces(7, 8), pieces(8, 100)].map(HealStep::Copy));
         assert_eq!(plan, HealPlan::default());
+    }
+
+    #[test]
+    fn scattered_writes_add_a_limited_number_of_steps() {
+        for writes in [2_000, 20_000] {
+            let mut plan = HealPlan::default();
+            plan.add(&[Key::Data { gfid: A, start: 0, end: TO_END }]);
+            (0..writes).for_each(|at| plan.add_missing(&[Key::Data { gfid: A, start: 2 * at, end: 2 * at + 1 }]));
+            assert_eq!(steps(&mut plan).len(), 2 * DIFFERING_MAX);
+        }
     }
 
     #[test] // PROTOCOL 19
