@@ -220,6 +220,11 @@ impl ChangeIndex {
         (mark >= self.floor).then(|| changed.map(|(noted, _)| noted.key()))
     }
 
+    /// One in `stride` of the keys that changed after `mark`.
+    pub fn sample_since(&self, mark: Position, stride: usize) -> impl Iterator<Item = Key> + '_ {
+        self.rows.iter().filter(move |(_, position)| **position > mark).step_by(stride).map(|(noted, _)| noted.key())
+    }
+
     fn step(&self, cursor: &mut Cursor) -> Vec<(&Noted, &Position)> {
         if cursor.is_done {
             return Vec::new();

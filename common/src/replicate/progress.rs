@@ -9,8 +9,8 @@ use crate::ids::{BrickId, Gfid};
 
 /// Files of unknown length that are named; the others are counted.
 pub const TAILS_MAX: usize = 256;
-/// Keys of the change index that are looked at for a member that is away.
-const MISSED_MAX: usize = 1 << 20;
+/// Keys of the change index that are looked at for a member that is away. The rest is estimated from them.
+const MISSED_MAX: usize = 16 << 10;
 
 /// What of a member differs from its primary, or may.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -49,6 +49,14 @@ impl Left {
             }
         }
         left
+    }
+
+    /// Scales the counts of a sample.
+    fn times(mut self, factor: u64) -> Left {
+        for count in [&mut self.names, &mut self.objects, &mut self.ranges, &mut self.bytes, &mut self.tails_count] {
+            *count = count.saturating_mul(factor);
+        }
+        self
     }
 
     /// What a plan has left. The part that a full heal has not listed yet is an estimate.
@@ -98,7 +106,8 @@ impl Member {
         let Some(stream) = primary.streams.get(&brick) else {
             let index = &self.journal().index;
             let since = primary.flushed.get(&brick).copied().unwrap_or_default().max(index.floor());
-            let left = index.since(since).map(|missed| Left::of(missed.take(MISSED_MAX)));
+            let stride = index.len() / MISSED_MAX + 1;
+            let left = Some(Left::of(index.sample_since(since, stride)).times(stride as u64));
             return Some(Progress { stage: None, left, steps_done: 0, for_ms: 0 });
         };
         let is_known = stream.stage >= Stage::Healing;
