@@ -62,15 +62,14 @@ impl SetEngine {
         if is_named && is_covered {
             return true;
         }
-        let lacking = replica.trail.iter_mut().filter(|_| !is_covered);
+        let mut lacking = replica.trail.as_mut().filter(|_| !is_covered);
         match self.store.overwriting(&gfid, range.start, barrier) {
             Overwriting::Nothing => true,
-            Overwriting::Young => {
-                lacking.for_each(|trail| trail.cover_young(gfid, range));
+            Overwriting::Young if lacking.as_mut().is_none_or(|trail| trail.cover_young(gfid, range)) => {
                 is_named || replica.overwrites.write_over_young(gfid)
             }
-            Overwriting::Old => {
-                lacking.for_each(|trail| trail.ask(gfid, range));
+            Overwriting::Young | Overwriting::Old => {
+                lacking.into_iter().for_each(|trail| trail.ask(gfid, range));
                 replica.overwrites.ask(gfid);
                 false
             }

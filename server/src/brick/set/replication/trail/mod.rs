@@ -21,7 +21,7 @@ mod tests;
 use crate::brick::store::files::Flush;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::{Key, KeySet, SHAPE_OF_TREE};
+use brickfs_common::replicate::key::{Key, KeySet, SHAPE_OF_TREE, TO_END};
 use brickfs_common::replicate::position::Position;
 use files::TrailFiles;
 use ranges::Ranges;
@@ -63,6 +63,8 @@ pub struct Trail {
     /// Keys that the current generation has.
     names_and_objects: HashSet<Key>,
     data: Ranges,
+    /// The data that the generation before it has.
+    previous_data: Ranges,
     regions: Regions,
 }
 
@@ -72,8 +74,8 @@ impl Trail {
         let (files, found) = TrailFiles::open(dot_dir, previous, run)?;
         let inherited = Generation { files: found, last, has_gap: !files.is_complete(), is_inherited: true, age: 0 };
         let sealed = Vec::from_iter((!inherited.is_empty()).then_some(inherited));
-        let (current, names_and_objects, data, regions) = Default::default();
-        Ok(Trail { files, current, sealed, names_and_objects, data, regions })
+        let (current, names_and_objects, data, previous_data, regions) = Default::default();
+        Ok(Trail { files, current, sealed, names_and_objects, data, previous_data, regions })
     }
 
     /// What earlier processes may have changed since their last durable barrier. `None` if the trail cannot tell.
@@ -136,10 +138,13 @@ impl Trail {
     }
 
     /// Covers a range of a file that was created after the last barrier began. That needs no flush: if the file survives,
-    /// so does the record of its creation, which covers all its data.
-    pub fn cover_young(&mut self, gfid: Gfid, range: &Range<u64>) {
-        let region = self.regions.open_at_once(gfid, range);
-        self.add_region(gfid, Some(region));
+    /// so does the record of its creation, which covers all its data. False without that record, as after a step of the clock.
+    pub fn cover_young(&mut self, gfid: Gfid, range: &Range<u64>) -> bool {
+        let is_recorded =
+            [&self.data, &self.previous_data].iter().any(|data| data.around(gfid, &(0..TO_END)).is_some());
+        let region = is_recorded.then(|| self.regions.open_at_once(gfid, range));
+        self.add_region(gfid, region);
+        is_recorded
     }
 
     /// Records a region around a range, which is covered after the next commit of the file system's journal.
@@ -175,7 +180,7 @@ impl Trail {
         let needs_commit = ended.is_empty() && !obsolete.is_empty();
         self.sealed.extend((!ended.is_empty()).then_some(ended));
         self.sealed.iter_mut().filter(|old| is_healed || !old.is_inherited).for_each(|old| old.age += 1);
-        (self.names_and_objects, self.data) = Default::default();
+        (self.names_and_objects, self.previous_data) = (HashSet::new(), std::mem::take(&mut self.data));
         self.regions.begin_generation();
         let delete = self.files.deleter(obsolete);
         Box::new(move || {

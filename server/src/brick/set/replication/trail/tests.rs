@@ -121,3 +121,13 @@ fn regions_shrink_to_what_is_still_written() {
     let region = Key::Data { gfid: FILE, start: 5 * REGION_BYTES, end: 6 * REGION_BYTES };
     assert_eq!(open(2).inherited_keys(), Some(vec![region]));
 }
+
+#[test] // PROTOCOL 19
+fn a_file_is_young_only_while_its_creation_is_recorded() {
+    let (_disks, mut trail) = new_trail();
+    trail.record(at(1), [Key::Data { gfid: FILE, start: 0, end: TO_END }]).unwrap();
+    for is_young in [true, true, false] {
+        assert_eq!(trail.cover_young(FILE, &(0..1)), is_young);
+        barriers(&mut trail, 1, true);
+    }
+}
