@@ -1,5 +1,6 @@
 //! A power loss can keep a removal on a brick and lose its log record (PROTOCOL 19). These tests produce that state by
-//! removing a tree from a disk that has just lost power, before its node starts again.
+//! removing a tree from a disk that has just lost power, before its node starts again. They remove the trail too, so they
+//! test the ctime scan.
 
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
@@ -62,6 +63,7 @@ fn trees_after_power_loss(case: &Case, nodes: usize) -> anyhow::Result<Vec<&'sta
     for (index, disk) in disks.iter().enumerate().take(nodes) {
         disk.mount_again()?;
         remove_tree(&bricks[index], TREES[index])?;
+        fs::remove_dir_all(bricks[index].join(".brickfs/trail"))?;
     }
     (1..=nodes).try_for_each(|node| volume.nodes.start(node))?;
     // A lookup waits for a primary, which has heard of the power loss by then.
