@@ -245,6 +245,9 @@ impl Primary {
             }
             stream.plan.lost_removals.on_replica = report.lost_power;
             stream.plan.lost_removals.on_primary = base.journal.lost_power() || outage::is_bridged(&report);
+            if is_in_sync && report.lost_power {
+                stream.written = super::in_place::written_since(base, report.flushed);
+            }
             stream.needs_results = plan.needs_results;
             stream.reported_mark = if outage::is_bridged(&report) { report.flushed } else { report.mark };
             let is_full = plan.is_full || (!is_in_sync && known.mark < base.lost_to);

@@ -82,21 +82,21 @@ impl Replies {
         !self.deferred.is_empty()
     }
 
-    /// The objects of the deferred syncs, oldest first.
-    pub fn deferred_objects(&self) -> impl Iterator<Item = Gfid> + '_ {
-        self.deferred.values().filter_map(|(object, _)| *object)
+    /// The objects of the deferred syncs, oldest first. `None` stands for a flush.
+    pub fn deferred_objects(&self) -> impl Iterator<Item = Option<Gfid>> + '_ {
+        self.deferred.values().map(|(object, _)| *object)
     }
 
     /// Takes out those that may begin.
     pub fn take_deferred(
         &mut self,
         is_acked: impl Fn(Position) -> bool,
-        is_healed: impl Fn(Gfid) -> bool,
+        is_healed: impl Fn(Option<Gfid>) -> bool,
     ) -> Vec<(ReplyId, Option<Gfid>)> {
         let mut ready = Vec::new();
         self.deferred.retain(|reply, (object, after)| {
             after.retain(|position| !is_acked(*position));
-            let is_ready = after.is_empty() && object.is_none_or(&is_healed);
+            let is_ready = after.is_empty() && is_healed(*object);
             ready.extend(is_ready.then_some((*reply, *object)));
             !is_ready
         });

@@ -11,7 +11,7 @@
 
 use super::catch_up::{HealPlan, HealStep};
 use super::healing::Healing;
-use super::key::Key;
+use super::key::{Key, KeySet};
 use super::message::{Ordered, Stream};
 use super::position::Position;
 use super::space::{FreeSpace, InFlight};
@@ -111,6 +111,8 @@ pub struct MemberStream {
     pub needs_results: bool,
     /// It is healed while in sync, and its objects and names are done (`in_place`).
     pub lacks_only_data: bool,
+    /// Of such a replica: data that clients wrote before this stream, and that it may lack. Syncs wait for it.
+    pub written: KeySet,
     /// What is not listed yet, objects from here on: of the own brick, of its.
     pub unlisted: (Option<Gfid>, Option<Gfid>),
     /// Effects that it has not answered.
@@ -171,6 +173,7 @@ impl MemberStream {
             forget: None,
             needs_results: false,
             lacks_only_data: false,
+            written: KeySet::default(),
             unlisted: (None, None),
             owed: BTreeMap::new(),
             unsent: BTreeSet::new(),

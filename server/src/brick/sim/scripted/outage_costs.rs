@@ -167,17 +167,20 @@ fn requests_are_served_and_synced_while_an_image_is_healed_in_place() {
             }
             (0..2).for_each(|node| stage.boot(node));
             stage.until_caught(heals_image);
-            let waits = start_waiting(stage, fsync(image));
+            // Unless both have lost it, the replica lacks an acknowledged write.
+            let (syncs, lacks_write) = (stage.start(fsync(image)), lost.len() == 1);
             let new = stage.create((ROOT, "new"));
             for file in [new, small] {
                 stage.run(write_sync(file, 0, b"synced"));
             }
             stage.run(write(new, 6, b" and flushed"));
-            assert!(stage.block_on(stage.clients[0].call_at(SetId(0), Fop::SyncFs)).is_ok());
-            assert!(waits.waits(), "the replica lacks a part of the image");
+            let flush = stage.clients[0].call_at(SetId(0), Fop::SyncFs);
+            let flushed = stage.block_on(tokio::time::timeout(std::time::Duration::from_secs(2), flush));
+            assert_eq!([syncs.waits(), flushed.is_err()], [lacks_write; 2]);
+            let durable = if lacks_write { "synced" } else { "synced and flushed" };
             for node in 0..2 {
                 stage.lose_power(node, Kept::Nothing);
-                assert_eq!(stage.stored_data(node, 0, new), b"synced and flushed");
+                assert_eq!(stage.stored_data(node, 0, new), durable.as_bytes());
                 assert!(stage.stored_data(node, 0, small).starts_with(b"synced"));
             }
             stage.discard(heals_image);
