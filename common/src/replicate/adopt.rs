@@ -158,9 +158,9 @@ impl Primary {
         if base.journal.lost_power() {
             // Members in sync are healed from what was flushed; who was away may have what is lost here, and nobody knows
             // any more what that is: it is compared in full, unless `outage` can tell.
-            self.plan_some(base, |is_in_sync| is_in_sync);
             base.lost_to = base.new_position();
-            self.outage = Outage::of(&base.journal, base.lost_to);
+            base.outage = Outage::of(&base.journal, base.lost_to);
+            self.plan_some(base, |is_in_sync| is_in_sync);
         }
     }
 
@@ -220,7 +220,7 @@ impl Primary {
             }
             outage::drop_known_regions(&base.journal, self.leads_since, &mut report);
             let history = outage::take_history(&mut report);
-            if let Some(outage) = &self.outage {
+            if let Some(outage) = &base.outage {
                 outage.bridge(&mut report, history);
             }
             let (resumed, mut remainder) = super::resume::resumed(base, brick, &report).unzip();

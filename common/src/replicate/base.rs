@@ -76,6 +76,8 @@ pub struct Base {
     /// As a primary after a loss of power of all: below here nobody who was away knows what was lost. The own index counts from
     /// its old floor until that is made good, for those who were in sync.
     pub lost_to: Position,
+    /// The last power loss of all replicas after which this one has led.
+    pub outage: Option<super::outage::Outage>,
     /// Times.
     pub options: Options,
     /// Its disk has failed: what it says of itself stays as it was then, until another process has looked.
@@ -98,6 +100,7 @@ impl Base {
     pub fn raise_floor(&mut self, floor: Position) {
         if floor > self.journal.index.floor() {
             self.journal.index.trim(floor);
+            self.outage.take_if(|outage| !outage.is_needed(&self.journal));
             self.out.push(Action::KeepFloor { floor });
         }
     }

@@ -23,6 +23,7 @@ use super::key::Key;
 use super::message::{
     Action, Did, Flusher, MemberOutcome, Message, Ordered, ReplyId, Report, Request, Stream, ToPrimary,
 };
+use super::outage::Outage;
 use super::position::Position;
 use super::primary::{Listed, Primary, somebody_may_have_joined};
 use super::replies::Waits;
@@ -93,6 +94,7 @@ impl Member {
             flushes_asked,
             acked_to: Position::default(),
             lost_to: Position::default(),
+            outage: None,
             options,
             has_failed: false,
             heal_limits: None,
@@ -120,6 +122,18 @@ impl Member {
             history.set_diverged(false);
         }
         (self.base.history, self.announce_at_ms) = (history, Some(0));
+    }
+
+    /// What the driver stores before it logs that a power loss is made good.
+    pub fn outage(&self) -> Option<&Outage> {
+        self.base.outage.as_ref()
+    }
+
+    /// Takes that back after a restart. False if it is of no more use.
+    pub fn restore_outage(&mut self, outage: Outage) -> bool {
+        let journal = &self.base.journal;
+        self.base.outage = (!journal.lost_power() && outage.is_needed(journal)).then_some(outage);
+        self.base.outage.is_some()
     }
 
     /// What it remembers of its peers.

@@ -30,7 +30,7 @@ pub mod lost_removals;
 pub mod member;
 pub mod message;
 mod noted;
-mod outage;
+pub mod outage;
 pub mod position;
 mod position_set;
 pub mod primary;

@@ -1,7 +1,7 @@
 //! Limits the heal of a replica that has lost power to what it can have lost (PROTOCOL 19).
 //!
 //! After a power loss on all replicas, no index knows what the primary has lost, so the floors rise above all old marks. The
-//! primary remembers the outage instead, and so avoids a full heal for as long as it leads:
+//! primary remembers the outage instead, and so avoids a full heal whenever it leads:
 //!
 //! ```text
 //!            floor      its last barrier      the loss     `end`
@@ -16,6 +16,7 @@ use super::journal::Journal;
 use super::key::{Key, TO_END};
 use super::message::{Did, Report, Reported};
 use super::position::Position;
+use serde::{Deserialize, Serialize};
 
 /// A larger index, as after another replica's long absence, is not copied.
 const HISTORY_MAX: usize = if cfg!(test) { 32 } else { 1 << 18 };
@@ -47,8 +48,8 @@ pub(super) fn drop_known_regions(own: &Journal, leads_since: Position, report: &
 }
 
 /// What a primary remembers of its own power loss.
-#[derive(Debug)]
-pub(super) struct Outage {
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Outage {
     floor: Position,
     barrier: Position,
     end: Position,
@@ -63,6 +64,11 @@ impl Outage {
         let logged = journal.index.since(barrier).filter(|_| !journal.is_cut() && journal.older_since().is_none())?;
         let in_doubt = logged.chain(journal.scanned().iter().cloned()).collect();
         Some(Outage { floor, barrier, end, earlier: history(journal), in_doubt })
+    }
+
+    /// Whether the index still reaches back to its end. It stops doing so once all replicas have been healed.
+    pub fn is_needed(&self, journal: &Journal) -> bool {
+        journal.index.floor() <= self.end
     }
 
     /// Moves the mark of a report from before the outage to its end, and adds all keys that may differ by then. It leaves

@@ -23,7 +23,6 @@ use super::full_heal::Side;
 use super::key::{Key, KeySet};
 use super::late_flushes::LateFlushes;
 use super::message::{Action, MemberOutcome, Message, Ordered, ReplyId, Report, Request, Stream, ToMember, ToPrimary};
-use super::outage::Outage;
 use super::position::Position;
 use super::replies::{Replies, Waits};
 use super::space::FreeSpace;
@@ -87,8 +86,6 @@ pub struct Primary {
     pub(super) leads_since: Position,
     /// The number of those effects.
     effects: usize,
-    /// Its power loss, if it leads because all replicas had one.
-    pub(super) outage: Option<Outage>,
     /// What waits for heals.
     pub(super) wanted: Wanted,
     /// What a compare has found to differ, of members that are to be healed of it.
@@ -120,7 +117,6 @@ impl Primary {
             pauses: BTreeMap::new(),
             leads_since: Position::new(base.map.epoch, base.next_seq.saturating_sub(1)),
             effects: 0,
-            outage: None,
             wanted: Wanted::default(),
             differing: BTreeMap::new(),
         };

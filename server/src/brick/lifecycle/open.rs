@@ -17,11 +17,11 @@ use crate::brick::set::replication::journal::{LogReading, begin_run, find_lost, 
 use crate::brick::set::replication::keys::stands_on;
 use crate::brick::set::replication::older::OlderCopy;
 use crate::brick::set::replication::overwrites::{Overwrites, doubtful};
-use crate::brick::set::replication::past;
 use crate::brick::set::replication::payload::encode_payload;
 use crate::brick::set::replication::torn::Torn;
 use crate::brick::set::replication::trail::Trail;
 use crate::brick::set::replication::{Found, MemberMessage, Replica, SetAsk, Surroundings};
+use crate::brick::set::replication::{outage_file, past};
 use crate::brick::set::transactions::{power_loss, scan_record};
 use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::log::EffectLog;
@@ -406,6 +406,7 @@ fn open_member(
     // The peers are told that the last barrier is durable, and a crash may have left its record in the page cache.
     engine.disk().log_flusher()().map_err(open_error)?;
     machine.restore_checkpoint(checkpoint);
+    outage_file::restore(&dot_dir, &mut machine);
     machine.resume_history(history, reading.flushed());
     let found =
         Found { stored, recent, last, flushed_at, lost_at, overwrites, trail, older, torn, granted, note, process };

@@ -225,6 +225,7 @@ fn forget_own(state: &mut impl ShardState, set: SetId, positions: &[Position]) -
 /// The mark has risen. For a replica that has lost power or was an older copy, that ends its heal.
 fn keep_mark<S: Shard>(shard: &S, state: &mut S::State, set: SetId, mark: Position) -> Result<(), Errno> {
     if let Some(engine) = state.brick(set).filter(|it| it.replica().is_some_and(Replica::is_to_be_made_good)) {
+        super::outage_file::save(engine);
         engine.note(mark, Note::MadeGood(mark))?;
         // If it is the primary, all replicas have lost power.
         let needs_scan = engine.is_primary();

@@ -48,6 +48,7 @@ mod key_listing;
 pub mod keys;
 pub mod older;
 pub mod ordered_query;
+pub mod outage_file;
 pub mod overwrites;
 pub mod past;
 pub mod payload;

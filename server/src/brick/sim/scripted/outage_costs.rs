@@ -102,7 +102,8 @@ fn replicas_end_equal_whatever_one_keeps_without_its_log() {
     }
 }
 
-/// Both replicas lose power, after the node `ahead` has passed barriers alone. Counts the bytes that the heal reads.
+/// Both replicas lose power, after the node `ahead` has passed barriers alone. One continues alone and restarts. Counts the
+/// bytes that it reads for the heal.
 fn cost_of_outage(blocks: u64, ahead: usize) -> u64 {
     play(volume(1, 2), |stage| {
         let image = create_image(stage, "image", blocks);
@@ -115,13 +116,17 @@ fn cost_of_outage(blocks: u64, ahead: usize) -> u64 {
             crate::brick::set::replication::durability::flush_changed(&volume);
         }
         _ = [0, 1].map(|node| stage.lose_power(node, Kept::Nothing));
-        stage.boot(0);
-        stage.boot(1);
-        stage.settle();
-        _ = [0, 1].map(|node| stage.take_counts(node));
-        stage.until(|| stage.in_sync(0).len() == 1);
+        let heals = stage.lose(body!(Replica(_, Message::Here)));
+        (0..2).for_each(|node| stage.boot(node));
+        stage.until_caught(heals);
+        let source = stage.primary(0);
+        stage.create((ROOT, "alone"));
+        stage.restart(source);
+        stage.create((ROOT, "restarted"));
+        stage.take_counts(source);
+        stage.discard(heals);
         stage.until(|| stage.in_sync(0).len() == 2);
-        (0..2).map(|node| stage.take_counts(node).read_bytes).sum()
+        stage.take_counts(source).read_bytes
     })
 }
 
