@@ -91,12 +91,8 @@ pub trait HealStore {
 
 /// Reads a brick while it is being changed. Whatever changes meanwhile is compared again in the order of effects.
 pub trait Scanner: Send {
-    /// Up to `max` object IDs from `from` on in ascending order, and the next one.
-    fn ids(&self, from: &Gfid, max: usize) -> Result<(Vec<Gfid>, Option<Gfid>), Errno>;
     /// The keys of an object: itself, and its entries or its data.
     fn keys(&self, gfid: &Gfid, dir: &OpenDir) -> Result<Vec<Key>, Errno>;
-    /// Reads an object's metadata into the cache, so that the store does not wait for it under the lock.
-    fn warm(&self, gfid: &Gfid);
     /// The digest of a small file's data, and the bytes that were read.
     fn data_of(&self, gfid: &Gfid) -> Result<(Inside, u64), Errno>;
     /// The digests of a file's first non-zero pieces in a range, and the bytes that were covered.

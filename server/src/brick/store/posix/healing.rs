@@ -110,16 +110,8 @@ impl HealStore for PosixStore {
 }
 
 impl Scanner for Looker {
-    fn ids(&self, from: &Gfid, max: usize) -> Result<(Vec<Gfid>, Option<Gfid>), Errno> {
-        Looker::ids(self, from, max)
-    }
-
     fn keys(&self, gfid: &Gfid, dir: &OpenDir) -> Result<Vec<Key>, Errno> {
         Looker::keys(self, gfid, dir.as_deref())
-    }
-
-    fn warm(&self, gfid: &Gfid) {
-        Looker::warm(self, gfid)
     }
 
     fn data_of(&self, gfid: &Gfid) -> Result<(Inside, u64), Errno> {

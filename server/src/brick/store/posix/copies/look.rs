@@ -2,7 +2,7 @@
 //! past the store and its lock: what changes meanwhile is looked at again, in the order of effects.
 
 use super::digest::{self, digest_of_nothing, digest_range};
-use super::walk::{all_data, each_name, id_of};
+use super::walk::{all_data, each_name};
 use super::{PosixStore, object, place};
 use crate::brick::records::meta::{META_LEN_MAX, META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
@@ -36,21 +36,16 @@ pub struct Looker {
     handles: File,
     orphans: File,
     claims: File,
-    pending: File,
-    commits: File,
     disk: Disk,
 }
 
 /// What reads this brick beside the store.
 pub fn looker(store: &PosixStore) -> Result<Looker, Errno> {
     let dup = |fd: &File| fd.try_clone().map_err(Errno::from);
-    let [pending, commits] = store.tx_records.dirs();
     Ok(Looker {
         handles: dup(&store.handles)?,
         orphans: dup(&store.orphans)?,
         claims: dup(store.claims.dir())?,
-        pending: dup(pending)?,
-        commits: dup(commits)?,
         disk: store.disk,
     })
 }
@@ -94,37 +89,6 @@ pub fn size_of(store: &PosixStore, gfid: &Gfid) -> u64 {
 }
 
 impl Looker {
-    /// What the brick has something of, from a gfid on in ascending order, and the next one.
-    pub fn ids(&self, from: &Gfid, max: usize) -> Result<(Vec<Gfid>, Option<Gfid>), Errno> {
-        let mut ids = BTreeSet::from([Gfid::ROOT]);
-        for dir in [&self.orphans, &self.claims, &self.pending, &self.commits] {
-            each_name(dir, &mut |name| {
-                ids.extend(id_of(name));
-                Ok(())
-            })?;
-        }
-        ids.retain(|id| id >= from);
-        let mut handles_count = 0;
-        'all: for first in from.0[0]..=u8::MAX {
-            for second in self.buckets(first)?.into_iter().filter(|second| (first, *second) >= (from.0[0], from.0[1])) {
-                let bucket = open_dir(&self.handles, format!("{first:02x}/{second:02x}").as_bytes())?;
-                let before = ids.len();
-                each_name(&bucket, &mut |name| {
-                    ids.extend(id_of(name).filter(|id| id >= from));
-                    Ok(())
-                })?;
-                handles_count += ids.len() - before;
-                // More than are wanted: all below the last one that is told are known.
-                if handles_count > max {
-                    break 'all;
-                }
-            }
-        }
-        let mut ids = ids.into_iter();
-        let told = ids.by_ref().take(max).collect();
-        Ok((told, ids.next()))
-    }
-
     /// The keys of what is here of an id: the object, its names or its data.
     pub fn keys(&self, gfid: &Gfid, dir: Option<&File>) -> Result<Vec<Key>, Errno> {
         let mut keys = vec![Key::Object { gfid: *gfid }];
@@ -138,25 +102,6 @@ impl Looker {
         let (names, _) = self.names(gfid, dir, usize::MAX, |_| true)?;
         keys.extend(names.into_iter().map(|name| Key::Entry { parent: *gfid, name }));
         Ok(keys)
-    }
-
-    fn buckets(&self, first: u8) -> Result<BTreeSet<u8>, Errno> {
-        let mut buckets = BTreeSet::new();
-        match open_dir(&self.handles, format!("{first:02x}").as_bytes()) {
-            Ok(dir) => each_name(&dir, &mut |name| {
-                let text = std::str::from_utf8(name).ok();
-                buckets.extend(text.and_then(|text| u8::from_str_radix(text, 16).ok()));
-                Ok(())
-            })?,
-            Err(Errno::ENOENT) => {}
-            Err(error) => return Err(error),
-        }
-        Ok(buckets)
-    }
-
-    /// Has the kernel read what a store looks at next, so that it does not wait for the disk under its lock.
-    pub fn warm(&self, gfid: &Gfid) {
-        fs::statat(&self.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW).ok();
     }
 
     fn open(&self, gfid: &Gfid) -> Result<Option<File>, Errno> {
@@ -272,7 +217,7 @@ impl Looker {
             Some(meta) if meta.kind == Kind::Directory => {
                 drop(fs::readlinkat(&self.handles, dir_handle_path(&meta.gfid)))
             }
-            Some(meta) => self.warm(&meta.gfid),
+            Some(meta) => _ = self.named_inode(&meta.gfid),
             None => {}
         }
         let claim = [parent.hex().as_bytes(), b"/", name].concat();

@@ -2,10 +2,7 @@
 
 use super::super::PIECE_MAX_BYTES;
 use super::brick::Brick;
-use super::history::History;
 use super::units::{D, F, brick, entry, file, object};
-use super::{all_keys, run};
-use crate::brick::sim::rng::Rng;
 use crate::brick::store::WritableStore as _;
 use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::posix::copies::digest;
@@ -16,41 +13,10 @@ use brickfs_common::heal::verdict::KeyState;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::catch_up::PIECE_BYTES;
 use brickfs_common::replicate::key::{Key, TO_END};
-use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
-
-/// A brick on which something has happened.
-fn used() -> Brick {
-    let (mut brick, mut rng) = (Brick::new(), Rng::new(3));
-    run(&mut History::new(false), &mut rng, &mut [&mut brick], 120);
-    brick
-}
 
 fn aspects(state: &KeyState) -> Vec<&str> {
     state.aspects.iter().map(|(name, _)| name.as_str()).collect()
-}
-
-#[test]
-fn portions_have_every_object_once_and_in_order() {
-    let mut brick = used();
-    let of = |key: &Key| match key {
-        Key::Entry { parent, .. } => *parent,
-        Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => *gfid,
-    };
-    let expected: BTreeSet<Gfid> = all_keys(&mut brick).iter().map(of).collect();
-    let looker = look::looker(&brick.store).unwrap();
-    for max in [1, 3, 1000] {
-        let (mut told, mut from) = (Vec::new(), Some(Gfid([0; 16])));
-        while let Some(at) = from {
-            let (ids, until) = looker.ids(&at, max).unwrap();
-            assert!(!ids.is_empty() && ids.len() <= max && until.is_none_or(|until| ids.iter().all(|id| *id < until)));
-            told.extend(ids);
-            from = until;
-        }
-        assert!(told.is_sorted());
-        assert_eq!(told.len(), expected.len(), "none twice, with {max} at once");
-        assert_eq!(told.into_iter().collect::<BTreeSet<_>>(), expected);
-    }
 }
 
 #[test] // PROTOCOL 39
