@@ -87,10 +87,16 @@ fn compare(door: &Door, name: &str, action: HealAction, from: Option<String>) ->
 
 /// Repeats the first call until brickd is back. The bricks have saved the position under the job's number.
 fn resume(door: &Door, begin: &AdminCall, patience: Duration) -> anyhow::Result<AdminResult> {
-    let deadline = Instant::now() + patience;
+    let (deadline, mut shown) = (Instant::now() + patience, String::new());
     loop {
         match call(door, begin) {
-            Err(_) if Instant::now() < deadline => std::thread::sleep(ASK_LAST),
+            Err(error) if Instant::now() < deadline => {
+                if shown != error.to_string() {
+                    shown = error.to_string();
+                    eprintln!("brickctl: waiting to continue the comparison: {shown}");
+                }
+                std::thread::sleep(ASK_LAST);
+            }
             result => return result,
         }
     }

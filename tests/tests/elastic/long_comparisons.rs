@@ -90,20 +90,48 @@ fn each_name_that_any_replica_of_a_large_directory_lacks_is_found_once() {
     });
 }
 
+/// Slows down the jobs, starts a command on node 1, and waits until its saved position lies within the only file.
+fn run_halfway<T>(pool: &Pool, args: &[&str], file: &str, start: impl FnOnce(Command) -> T) -> anyhow::Result<T> {
+    pool.volume("set", &["job-budget", "1%"])?.ok()?;
+    let (mut command, before) = (Command::new(program("brickctl")?), bytes_read(pool, 2)?);
+    command.arg("--socket").arg(pool.nodes.socket(1)).args(["-y", "volume"]).args(args);
+    let started = start(command);
+    eventually("the file is read", PATIENCE, || bytes_read(pool, 2).is_ok_and(|read| read > before + 8 * MIB))?;
+    let saved = |member: usize| std::fs::read(pool.path(0, member).join(".brickfs").join(file)).ok();
+    let earlier = [0, 1].map(saved);
+    eventually("a later position is saved", PATIENCE, || (0..2).all(|member| saved(member) != earlier[member]))?;
+    Ok(started)
+}
+
+#[test]
+fn an_interrupted_reset_does_not_skip_a_difference_that_was_found_meanwhile() {
+    case(MOUNT, |case| {
+        let mut pool = start(case, 2, "yes | head -c 256M > image")?;
+        let brick = &pool.bricks(0)[0];
+        let (args, file) = (["reset-brick", VOLUME, brick, "--force"], "job-comparison-change-of-replicas");
+        let mut reset = run_halfway(&pool, &args, file, |mut it| it.spawn())??;
+        reset.kill()?;
+        reset.wait()?;
+        pool.nodes.kill(1)?;
+        pool.nodes.start(1)?;
+        pool.volume("set", &["job-budget", "100%"])?.ok()?;
+        pool.wait_healthy()?;
+        rot(&pool, 1, 9)?;
+        ensure!(
+            pool.volume("heal", &["check"])?.code == Some(1) && pool.path(0, 1).join(".brickfs").join(file).exists()
+        );
+        pool.must_refuse("reset-brick", &[brick, "--force"], "differ in /image (data at 0)")
+    });
+}
+
 #[test]
 fn a_check_continues_within_a_file_after_its_node_is_killed_and_the_next_one_starts_anew() {
     case(MOUNT, |case| {
         let mut pool = start(case, 2, "yes | head -c 256M > image")?;
         rot(&pool, 1, 255 * MIB)?;
-        pool.volume("set", &["job-budget", "1%"])?.ok()?;
-        let before = bytes_read(&pool, 2)?;
-        let mut check = Command::new(program("brickctl")?);
-        check.arg("--socket").arg(pool.nodes.socket(1)).args(["volume", "heal", VOLUME, "check"]);
-        let check = std::thread::spawn(move || run(&mut check));
-        eventually("the file is read", PATIENCE, || bytes_read(&pool, 2).is_ok_and(|read| read > before + 8 * MIB))?;
-        let saved = |member| std::fs::read(pool.path(0, member).join(".brickfs/job-comparison")).ok();
-        let earlier = [0, 1].map(saved);
-        eventually("a later position is saved", PATIENCE, || (0..2).all(|member| saved(member) != earlier[member]))?;
+        let check = run_halfway(&pool, &["heal", VOLUME, "check"], "job-comparison", |mut it| {
+            std::thread::spawn(move || run(&mut it))
+        })?;
         pool.nodes.kill(1)?;
         rot(&pool, 1, 9)?;
         pool.nodes.start(1)?;

@@ -4,11 +4,15 @@
 
 use super::{Host, lock};
 use crate::brick::lifecycle::conversion::{lock_brick, open_complete};
+use crate::brick::records::findings;
 use crate::brick::set::Stop;
+use crate::brick::set::replication::comparison::{Ask, Reply};
 use crate::brick::set::replication::inspect::{Answer, Question, answer_closed};
 use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::health::Cause;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use std::path::Path;
+use std::time::Duration;
 
 /// Answers a question about a brick of this node, whether its volume is started or stopped. May take seconds.
 pub fn answer_any(
@@ -17,6 +21,10 @@ pub fn answer_any(
     (id, set, brick): (VolumeId, SetId, BrickId),
     question: Question,
 ) -> Result<Answer, Stop> {
+    if matches!(question, Question::Step(_, Ask::Load(_))) && is_known_to_differ(host, state, id, set) {
+        // The difference may lie before the saved position.
+        return Ok(Answer::Step(Reply::Position(None), Duration::ZERO));
+    }
     let Some(volume) = state.volume_by_id(id).filter(|volume| !volume.started) else {
         return host.answer_heal(id, set, brick, question);
     };
@@ -36,6 +44,12 @@ pub fn answer_any(
         Stop::UNAVAILABLE
     })?;
     answer_closed(&mut *store, set.id, &host.closed_comparisons, question)
+}
+
+fn is_known_to_differ(host: &Host, state: &ClusterState, id: VolumeId, set: SetId) -> bool {
+    let Some(volume) = state.volume_by_id(id) else { return false };
+    let faults = volume.map.sets.get(usize::from(set.0)).map(|set| findings::load(host.notes_dir(), id, set));
+    faults.into_iter().flatten().any(|fault| fault.cause == Cause::ReplicasDiffer)
 }
 
 fn is_closed(host: &Host, id: VolumeId) -> bool {

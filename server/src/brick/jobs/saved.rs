@@ -1,4 +1,4 @@
-//! A job's position in `.brickfs/job-KIND`: an XXH3 checksum, then the run, the counts and the position in postcard.
+//! A job's position in `.brickfs/job-KIND[-SUBJECT]`: an XXH3 checksum, then the run, the counts and the position in postcard.
 //!
 //! A position only saves time. If it is missing or damaged, or a full disk refuses it, the job repeats some work.
 
@@ -13,7 +13,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 impl Job {
     fn file(&self) -> PathBuf {
-        self.jobs.brick.join(DOT_DIR).join(format!("job-{}", self.key.0.name()))
+        let name = format!("job-{} {}", self.key.0.name(), self.key.1);
+        self.jobs.brick.join(DOT_DIR).join(name.trim_end().replace([' ', '/'], "-"))
     }
 
     /// The position that was saved for this `run`, a number that differs whenever the work has to start again.

@@ -61,7 +61,9 @@ impl Comparing {
         }
         self.list_on(brick, dir, |this, mut names| {
             let question = this.session.question(Ask::Missing(dir, names.clone()))?;
-            for missing in this.ask_some(&question, |brick| done.contains_key(brick), page_in)?.1 {
+            for missing in
+                this.ask_some(&question, |brick| done.get(brick).is_some_and(|digest| *digest != 0), page_in)?.1
+            {
                 let missing = BTreeSet::from_iter(missing);
                 names.retain(|name| missing.contains(name));
             }
@@ -72,8 +74,8 @@ impl Comparing {
         })
     }
 
-    /// Passes each page of a brick's listing to `each`. Returns a digest of the names that ignores their order, or `None`
-    /// if the brick has lost its listing or left the set.
+    /// Passes each page of a brick's listing to `each`. Returns a digest of the names that ignores their order, and is 0
+    /// for none. `None` if the brick has lost its listing or left the set.
     fn list_on(
         &mut self,
         brick: BrickId,
@@ -84,6 +86,11 @@ impl Comparing {
         for page in 0.. {
             let question = self.session.question(Ask::List(dir, page))?;
             let (_, mut replies) = self.ask_some(&question, |other| *other == brick, Some)?;
+            if replies == [Reply::Unreadable] {
+                // The names of a damaged directory cannot be compared. A failure that has passed must not hide any.
+                let states = self.compare_exactly(&[Key::Object { gfid: dir }])?.pop().unwrap_or_default();
+                return Ok(states.iter().any(|(of, state)| *of == brick && state.is_damaged).then_some(0));
+            }
             let Some(mut names) = replies.pop().and_then(page_in) else { return Ok(None) };
             if names.is_empty() {
                 break;

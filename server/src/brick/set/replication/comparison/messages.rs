@@ -67,5 +67,7 @@ pub enum Reply {
     Position(Option<Position>),
     /// The listing has to start again.
     Lost,
+    /// The directory cannot be opened.
+    Unreadable,
     Done,
 }

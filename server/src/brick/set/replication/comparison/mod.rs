@@ -25,6 +25,8 @@ const SESSIONS_MAX: usize = 8;
 const IDLE_MAX: Duration = Duration::from_secs(90);
 /// The work of one step, in units of about one disk seek.
 const EFFORT_MAX: u64 = if cfg!(test) { 64 } else { 1_024 };
+/// A walk also ends its step after this time, because the budget cannot make up for long steps.
+const STEP_TIME: Duration = Duration::from_millis(250);
 /// What one step of the `Walker` counts as.
 const WALK_EFFORT: u64 = 16;
 
@@ -95,7 +97,7 @@ impl Sessions {
         if ask == Ask::End && session.has_failed {
             return Ok((Reply::Done, Duration::ZERO));
         }
-        let reply = session.answer(brick, &path, ask);
+        let reply = session.answer(brick, &path, id.purpose, ask);
         (session.used_at, session.has_failed) = (Instant::now(), matches!(reply, Err(Stop::Failed(_))));
         if let Err(Stop::Failed(error)) = reply {
             session.job.failed(&format!("cannot read the brick: {error}"));
@@ -107,7 +109,7 @@ impl Sessions {
 }
 
 impl Session {
-    fn answer(&mut self, brick: &mut impl Brick, path: &Path, ask: Ask) -> Result<Reply, Stop> {
+    fn answer(&mut self, brick: &mut impl Brick, path: &Path, purpose: Purpose, ask: Ask) -> Result<Reply, Stop> {
         let job = &self.job;
         let data = |(digests, bytes): (Digests<u64>, u64)| {
             job.count(0, bytes);
@@ -124,7 +126,7 @@ impl Session {
                 let checksums = brick.with(|store| store.checksums().clone())?;
                 data(brick.scanner()?.spans(&gfid, from, &checksums)?)
             }
-            Ask::List(dir, page) => names::list(brick, &mut self.listing, dir, page)?.map_or(Reply::Lost, Reply::Names),
+            Ask::List(dir, page) => names::list(brick, &mut self.listing, dir, page)?,
             Ask::Missing(dir, names) => Reply::Names(names::missing(brick, &dir, names::checked(names)?)?),
             Ask::Entries(dir, names) => {
                 job.count(names.len() as u64, 0);
@@ -137,7 +139,12 @@ impl Session {
                 job.set_progress(search.progress());
                 Reply::Paths(search.paths(), has_ended)
             }
-            Ask::Load(run) => Reply::Position(job.load(run)),
+            Ask::Load(run) => {
+                // A scrub reports such damage by itself.
+                let damaged = brick.with(|store| store.checksums().clone())?.damaged();
+                let skips_damage = |it: &Position| damaged.iter().any(|(gfid, _)| *gfid <= it.place.0);
+                Reply::Position(job.load::<Position>(run).filter(|it| purpose == Purpose::Scrub || !skips_damage(it)))
+            }
             Ask::Save(run, position) => {
                 match position {
                     Some(position) => job.save(run, &position),

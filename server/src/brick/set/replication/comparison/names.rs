@@ -1,6 +1,6 @@
 //! Lists a directory page by page, and digests the names that any replica has listed.
 
-use super::{Brick, EFFORT_MAX};
+use super::{Brick, Reply};
 use crate::brick::set::Stop;
 use crate::brick::store::heal::OpenDir;
 use crate::brick::store::walker::{Area, Found, Names, Walker};
@@ -10,7 +10,7 @@ use brickfs_common::name::Name;
 use brickfs_common::replicate::key::Key;
 
 /// A name costs two seeks: one for its inode, and one for its handle.
-const PAGE_NAMES: usize = EFFORT_MAX as usize / 2;
+const PAGE_NAMES: usize = if cfg!(test) { 32 } else { 128 };
 
 type Page = Vec<Vec<u8>>;
 
@@ -22,30 +22,32 @@ pub struct Listing {
     page: Page,
 }
 
-/// Opens a directory. One that is missing or damaged has no names, and its object differs.
+/// Opens a directory. One that is missing or damaged has no names.
 pub(in super::super) fn open(brick: &mut impl Brick, dir: &Gfid) -> Result<OpenDir, Stop> {
+    Ok(try_open(brick, dir)?.ok().flatten())
+}
+
+fn try_open(brick: &mut impl Brick, dir: &Gfid) -> Result<Result<OpenDir, Errno>, Stop> {
     Walker::new(&brick.path()?, &[], *dir).warm(&[Found { gfid: *dir, area: Area::Dirs }]);
     match brick.with(|store| store.dir_to_list(dir))? {
         Err(error) if matches!(error.0, libc::EMFILE | libc::ENFILE | libc::ENOMEM) => Err(error.into()),
-        opened => Ok(opened.ok().flatten()),
+        opened => Ok(opened),
     }
 }
 
-/// A page in the order of the disk. `None` if the `kept` listing cannot give it.
-pub(super) fn list(
-    brick: &mut impl Brick,
-    kept: &mut Option<Listing>,
-    dir: Gfid,
-    number: u64,
-) -> Result<Option<Page>, Stop> {
+/// Answers `Ask::List`, in the order of the disk.
+pub(super) fn list(brick: &mut impl Brick, kept: &mut Option<Listing>, dir: Gfid, number: u64) -> Result<Reply, Stop> {
     let mut names = match kept.take().filter(|listing| listing.dir == dir) {
-        _ if number == 0 => Names::new(dir, open(brick, &dir)?).with_claims(&brick.path()?),
-        Some(listing) if listing.number == number => return Ok(Some(kept.insert(listing).page.clone())),
+        _ if number == 0 => match try_open(brick, &dir)? {
+            Ok(opened) => Names::new(dir, opened).with_claims(&brick.path()?),
+            Err(_) => return Ok(Reply::Unreadable),
+        },
+        Some(listing) if listing.number == number => return Ok(Reply::Names(kept.insert(listing).page.clone())),
         Some(listing) if listing.number + 1 == number => listing.names,
-        _ => return Ok(None),
+        _ => return Ok(Reply::Lost),
     };
     let page = names.step(PAGE_NAMES)?.unwrap_or_default();
-    Ok(Some(kept.insert(Listing { dir, names, number, page }).page.clone()))
+    Ok(Reply::Names(kept.insert(Listing { dir, names, number, page }).page.clone()))
 }
 
 /// Validates a page from another node.

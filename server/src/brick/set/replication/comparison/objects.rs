@@ -1,6 +1,6 @@
 //! Digests a brick's objects in the order of their gfids, a portion at a time.
 
-use super::{Brick, EFFORT_MAX, WALK_EFFORT, names};
+use super::{Brick, EFFORT_MAX, STEP_TIME, WALK_EFFORT, names};
 use crate::brick::jobs::Job;
 use crate::brick::set::Stop;
 use crate::brick::store::checksums::Checksums;
@@ -11,6 +11,7 @@ use brickfs_common::heal::portion::{Inside, Item, Portion};
 use brickfs_common::ids::Gfid;
 use std::collections::VecDeque;
 use std::path::Path;
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Most objects in a portion.
@@ -18,7 +19,7 @@ pub const PORTION_OBJECTS: usize = if cfg!(test) { 16 } else { 256 };
 /// Objects that are read ahead together, and then digested under the lock.
 const GROUP_OBJECTS: usize = 16;
 /// A directory with more names is compared in pages.
-const SMALL_DIR_NAMES: usize = if cfg!(test) { 16 } else { 1_024 };
+const SMALL_DIR_NAMES: usize = if cfg!(test) { 16 } else { 128 };
 /// The checksums of a larger file are compared in spans.
 const SMALL_STORED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// The data that counts as one unit of effort if it is read, and if only its checksums are.
@@ -42,6 +43,13 @@ struct Work {
     checksums: Checksums,
     effort: u64,
     bytes: u64,
+    begun: Instant,
+}
+
+impl Work {
+    fn is_enough(&self) -> bool {
+        self.effort >= EFFORT_MAX || self.effort > 0 && self.begun.elapsed() > STEP_TIME
+    }
 }
 
 /// A portion as release 0.3.0 expects it: with the exact size of each directory, and all checksums of each file.
@@ -80,8 +88,8 @@ impl Objects {
         self.from = from;
         self.digested.retain(|item| item.gfid >= from);
         let (checksums, kept) = (brick.with(|store| store.checksums().clone())?, self.digested.len());
-        let mut work = Work { scanner: brick.scanner()?, checksums, effort: 0, bytes: 0 };
-        while self.until().is_some() && self.digested.len() < PORTION_OBJECTS && work.effort < EFFORT_MAX {
+        let mut work = Work { scanner: brick.scanner()?, checksums, effort: 0, bytes: 0, begun: Instant::now() };
+        while self.until().is_some() && self.digested.len() < PORTION_OBJECTS && !work.is_enough() {
             if self.listed.is_empty() {
                 self.listed = self.walker.step(PORTION_OBJECTS)?.into();
                 work.effort += WALK_EFFORT;
@@ -111,7 +119,7 @@ impl Objects {
             self.digested.push_back(Item { gfid, object, inside });
             self.listed.pop_front();
             work.effort += 1;
-            if work.effort >= EFFORT_MAX {
+            if work.effort >= EFFORT_MAX || matches!(inside, Inside::Names(_)) && work.is_enough() {
                 break;
             }
         }

@@ -1,6 +1,6 @@
 //! Finds the paths of keys. A file does not record its names, so this looks for its inode number in every directory.
 
-use super::{Brick, EFFORT_MAX, WALK_EFFORT, names};
+use super::{Brick, EFFORT_MAX, STEP_TIME, WALK_EFFORT, names};
 use crate::brick::set::Stop;
 use crate::brick::store::fs::{self, Entries};
 use crate::brick::store::walker::{Area, Walker};
@@ -9,6 +9,7 @@ use brickfs_common::replicate::key::Key;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 use std::path::Path;
+use tokio::time::Instant;
 
 /// The directory entries that count as one unit of effort.
 const EFFORT_ENTRIES: usize = if cfg!(test) { 1 } else { 64 };
@@ -50,8 +51,8 @@ impl Search {
 
     /// Returns whether the search has ended. It skips what cannot be listed.
     pub(in super::super) fn step(&mut self, brick: &mut impl Brick) -> Result<bool, Stop> {
-        let mut effort = 0;
-        while effort < EFFORT_MAX {
+        let (mut effort, begun) = (0, Instant::now());
+        while effort < EFFORT_MAX && begun.elapsed() < STEP_TIME {
             effort += if self.reading.is_some() { 1 } else { WALK_EFFORT };
             if let Some(key) = self.keys.get(self.paths.len()).cloned() {
                 self.look_up(brick, &key)?;

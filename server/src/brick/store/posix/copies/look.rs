@@ -23,6 +23,8 @@ use rustix::fs::{AtFlags, OFlags, SeekFrom};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Files up to this are told with their objects, larger ones piece by piece.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
@@ -30,6 +32,8 @@ const SMALL_FILE_BYTES: u64 = 1 << 20;
 const PIECES_MAX: usize = if cfg!(test) { 4 } else { 64 };
 /// Spans whose checksums are read for one answer. They cover 1 GiB.
 const SPANS_MAX: usize = if cfg!(test) { 2 } else { 256 };
+/// On a slow disk, either answer ends after this time.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
 
 /// What reads a brick beside its store.
 pub struct Looker {
@@ -162,13 +166,14 @@ impl Looker {
         let (mut told, mut bytes, mut unit) = (Digests { of: Vec::new(), until: None }, 0, units.start);
         let Some(file) = self.open(gfid)? else { return Ok((told, 0)) };
         let size = fs::fstat(&file).map_err(errno)?.st_size as u64;
+        let begun = Instant::now();
         for count in 0.. {
             unit = match self.disk.seek(&file, SeekFrom::Data(unit.saturating_mul(unit_bytes).min(size))) {
                 Ok(at) if at < size && at / unit_bytes < units.end => at / unit_bytes,
                 Ok(_) | Err(Errno::ENXIO) => break,
                 Err(error) => return Err(error),
             };
-            if count == max {
+            if count == max || count > 0 && begun.elapsed() > ANSWER_TIME {
                 told.until = Some(unit);
                 break;
             }
