@@ -36,6 +36,8 @@ pub struct Backup {
     parked_bytes: usize,
     /// What it did before this stream is void already.
     has_forgotten: bool,
+    /// How many repetitions of `Begin` get no answer, because a large report takes long to build and to arrive.
+    ignored_begins: usize,
     /// Its change index begins in this stream already.
     has_listed: bool,
     /// Given to the driver and not back yet.
@@ -143,11 +145,14 @@ impl Backup {
         };
         let asked = |number| Flusher::Primary(stream, from, number);
         match message {
+            ToMember::Begin if stream == self.stream.begun() && self.ignored_begins > 0 => self.ignored_begins -= 1,
             ToMember::Begin => {
                 if stream > self.stream.begun() {
                     *self = Backup { stream: Stream { member: base.run, ..stream }, ..Backup::default() };
                 }
                 let report = Report { checkpoint: resume::to_report(base), ..base.report_to_primary() };
+                let keys = report.scanned.len() + report.records.iter().map(|record| record.keys.len()).sum::<usize>();
+                self.ignored_begins = keys / (8 * base.journal.index.limits().step_rows);
                 answer(base, from, stream, ToPrimary::Report(Box::new(report)));
             }
             ToMember::Apply { effect, is_dropped, acked } => {

@@ -24,6 +24,9 @@ pub const RECORDS_MAX: usize = 64 << 10;
 /// A heal counts as at most this many keys, so that the listing of a large directory does not displace all other answers.
 const WEIGHT_MAX: usize = 4_096;
 
+/// A report has to fit into one message. An index of the default size stays below this.
+const SUMMARY_BYTES_MAX: usize = 128 << 20;
+
 /// The newest positions whose records are no longer kept.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Omitted {
@@ -275,10 +278,13 @@ impl Journal {
         if self.is_cut || self.omitted.effects.max(self.omitted.heals) <= self.mark {
             return;
         }
-        match self.index.since(self.mark) {
-            Some(keys) => {
-                report.records.insert(0, Reported { position: self.mark, keys: keys.collect(), did: Did::Void })
-            }
+        let mut bytes = 0;
+        let fits = |key: Key| {
+            bytes += 40 + if let Key::Entry { name, .. } = &key { name.len() } else { 0 };
+            (bytes <= SUMMARY_BYTES_MAX).then_some(key)
+        };
+        match self.index.since(self.mark).and_then(|keys| keys.map(fits).collect::<Option<Vec<Key>>>()) {
+            Some(keys) => report.records.insert(0, Reported { position: self.mark, keys, did: Did::Void }),
             None => report.is_cut = true,
         }
     }

@@ -82,6 +82,18 @@ fn a_plan_is_gathered_in_steps_and_includes_changes_behind_its_cursor() {
     }
 }
 
+#[test]
+fn a_large_report_is_repeated_less_often() {
+    for (count, expected) in [(200, 6), (2_000, 2)] {
+        let (mut set, mut journal) = (Set::new(2), journal());
+        journal.note(at(1), &Vec::from_iter((0..count).map(name)), Did::Healed);
+        let (now_ms, stream) = (set.now_ms, set.member(A).stream().begun());
+        set.start(A, 2, journal);
+        (0..6).for_each(|_| set.member(A).on_message(now_ms, P, Message::ToMember(stream, ToMember::Begin)));
+        assert_eq!(set.member(A).take_actions().len(), expected);
+    }
+}
+
 #[test] // PROTOCOL 19
 fn a_repeated_heal_never_gets_an_answer_without_its_names() {
     let mut set = Set::new(2);
