@@ -38,6 +38,8 @@ pub const SCRUB_INTERVAL: &str = "scrub-interval";
 pub const SCRUB_THROTTLE: &str = "scrub-throttle";
 /// The option that says how much of a brick's time its background jobs may take together.
 pub const JOB_BUDGET: &str = "job-budget";
+/// The option that says how much memory the change index of a brick may take.
+pub const CHANGE_INDEX_MIB: &str = "change-index-mib";
 /// The options that need cluster version 7.
 pub const OPTIONS_0_3: [&str; 5] = [CACHE_LEASES, CHECKSUMS, LOCK_RECLAIM, SCRUB_INTERVAL, SCRUB_THROTTLE];
 /// The options that only volumes with replicas have.
@@ -101,6 +103,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: OptionKind::Switch,
         default: "on",
         help: "let mounts cache files and directories until a server recalls them",
+    },
+    OptionSpec {
+        key: CHANGE_INDEX_MIB,
+        kind: OptionKind::CountOrAuto(4_096),
+        default: "auto",
+        help: "memory in MiB in which each brick remembers changes for an absent replica; auto is 96",
     },
     OptionSpec {
         key: CHECKSUMS,
@@ -386,6 +394,11 @@ pub fn min_free_percent(options: &BTreeMap<String, String>) -> u8 {
 /// The share of a brick's time, in percent, that its background jobs may take.
 pub fn job_budget_percent(options: &BTreeMap<String, String>) -> u8 {
     options.get(JOB_BUDGET).and_then(|value| parse_percent(value, 100)).unwrap_or(100).max(1)
+}
+
+/// The memory of a brick's change index, unless it is `auto`.
+pub fn change_index_bytes(options: &BTreeMap<String, String>) -> Option<usize> {
+    options.get(CHANGE_INDEX_MIB)?.parse::<u16>().ok().map(|mib| usize::from(mib) << 20)
 }
 
 /// How many times as long as it has worked a rebalance rests.

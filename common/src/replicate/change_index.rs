@@ -113,6 +113,11 @@ impl ChangeIndex {
         ChangeIndex { limits, ..self }
     }
 
+    /// Changes its limits. Sweeps then make it fit.
+    pub fn set_limits(&mut self, limits: Limits) {
+        self.limits = limits;
+    }
+
     /// Its limits.
     pub fn limits(&self) -> Limits {
         self.limits

@@ -161,6 +161,11 @@ impl Member {
         &self.base.journal
     }
 
+    /// Changes the limits of the change index.
+    pub fn set_index_limits(&mut self, limits: super::change_index::Limits) {
+        self.base.journal.index.set_limits(limits);
+    }
+
     /// What of the change index is to be stored since the last time this was asked.
     pub fn take_unstored(&mut self) -> Batch {
         self.base.journal.index.take_unstored()

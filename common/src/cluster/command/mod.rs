@@ -203,7 +203,7 @@ impl Command {
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
             Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } | Command::Snapshot { .. } => 7,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
-                if key == crate::volume_spec::JOB_BUDGET =>
+                if key == crate::volume_spec::JOB_BUDGET || key == crate::volume_spec::CHANGE_INDEX_MIB =>
             {
                 8
             }

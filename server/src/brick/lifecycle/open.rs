@@ -48,6 +48,7 @@ use brickfs_common::replicate::key::{Key, overlap};
 use brickfs_common::replicate::member::{Member as ReplicaMember, Start};
 use brickfs_common::replicate::message::{Message, Ordered, Request};
 use brickfs_common::snapshot::split_name;
+use brickfs_common::volume_spec::change_index_bytes;
 use brickfs_common::volume_spec::lease_ms;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -387,7 +388,7 @@ fn open_member(
     }
     let mut stored = ways.machine.open_index(set.id, &dot_dir)?;
     let older_since = older.as_ref().map(|older| older.since_epoch);
-    let mut journal = reading.journal(stored.load(), scanned, older_since);
+    let mut journal = reading.journal(stored.load(change_index_bytes(&map.options)), scanned, older_since);
     if torn.is_torn() {
         journal.begin_mending();
     }

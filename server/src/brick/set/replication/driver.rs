@@ -15,6 +15,7 @@ use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::message::Message;
 use brickfs_common::replicate::rollback::Rollback;
+use brickfs_common::volume_spec::change_index_bytes;
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;
@@ -114,8 +115,10 @@ fn drive_all(shard: &impl Shard, input: impl Fn(&mut SetEngine)) {
 
 /// Renews leases and resends what was not acknowledged.
 pub fn tick(shard: &impl Shard) {
+    let index_bytes = change_index_bytes(&shard.lock().map().options);
     drive_all(shard, |engine| {
         let (has_failed, Some(replica)) = (engine.has_failed(), engine.replica_mut()) else { return };
+        replica.member.set_index_limits(replica.stored.limits(index_bytes));
         replica.tick();
         if has_failed {
             // It asks until the map shows another primary or a read-only set.

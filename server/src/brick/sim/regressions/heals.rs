@@ -1,6 +1,7 @@
 //! Heals that left a replica different from its primary.
 
 use super::*;
+use brickfs_common::cluster::command::Command;
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::Offer::Names;
 
@@ -201,8 +202,14 @@ fn a_former_primary_gets_back_a_transaction_that_it_released_without_a_log_recor
 
 #[test] // PROTOCOL 2
 fn a_heal_that_outgrows_the_journal_and_the_log_continues_without_a_listing() {
-    for count in [5, 10] {
+    // The second heal would overflow the simulator's small index.
+    for (count, mib) in [(8, "auto"), (80, "1")] {
         play(Scenario { nodes: 3, segment_records: Some(8), ..volume(1, 2) }, |stage| {
+            stage.command(Command::SetOption {
+                name: stage.map().name.clone(),
+                key: "change-index-mib".into(),
+                value: mib.into(),
+            });
             stage.create((ROOT, "old"));
             stage.rest();
             stage.kill(1);

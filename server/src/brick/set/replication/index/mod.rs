@@ -51,9 +51,14 @@ impl StoredIndex {
         StoredIndex { limits, ..self }
     }
 
+    /// The limits under a value of the option `change-index-mib`.
+    pub fn limits(&self, bytes: Option<usize>) -> Limits {
+        Limits { bytes: bytes.unwrap_or(self.limits.bytes), ..self.limits }
+    }
+
     /// Reads the index as far as it is intact, and converts that of an earlier release. Call it once, before `store`.
-    pub fn load(&mut self) -> ChangeIndex {
-        let mut index = ChangeIndex::default().with_limits(self.limits);
+    pub fn load(&mut self, bytes: Option<usize>) -> ChangeIndex {
+        let mut index = ChangeIndex::default().with_limits(self.limits(bytes));
         let dir = self.path.with_file_name("");
         let loaded = self.file.read_into(&mut index).and_then(|()| match released::exists(&dir)? {
             true => self.convert(&dir, &mut index),
@@ -66,7 +71,7 @@ impl StoredIndex {
 
     /// The earlier release has run last, so its index replaces this file's.
     fn convert(&mut self, dir: &Path, index: &mut ChangeIndex) -> io::Result<()> {
-        *index = ChangeIndex::starting_at(index.floor()).with_limits(self.limits);
+        *index = ChangeIndex::starting_at(index.floor()).with_limits(index.limits());
         if let Err(error) = released::read_into(dir, index) {
             tracing::warn!(path = %dir.display(), "the change index of an earlier release is ignored: {error:#}");
         }

@@ -13,7 +13,7 @@ fn at(seq: u64) -> Position {
 
 fn open(dir: &tempfile::TempDir) -> (StoredIndex, ChangeIndex) {
     let mut stored = StoredIndex::open(dir.path()).unwrap().with_limits(Limits { step_rows: 8, ..Limits::default() });
-    let index = stored.load();
+    let index = stored.load(None);
     (stored, index)
 }
 
