@@ -5,7 +5,7 @@
 
 use super::ledger::Ledger;
 use super::pieces::{PIECE_BYTES, only};
-use super::{Checksums, Slot, patches};
+use super::{Checksums, Slot, objects, patches};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::errno;
 use brickfs_common::errno::Errno;
@@ -42,7 +42,13 @@ impl Checksums {
         if bad.is_needed && self.0.is_last_copy.load(Relaxed) {
             return slot.run(|ledger| note_unreadable(ledger, gfid, bad.piece)).and(Err(Errno::EIO));
         }
-        // Without a durable mark, the zeros could get a valid checksum. A dead disk fails here.
+        // The error may have passed. Only a block that fails again on a disk that has just synced is bad.
+        slot.run(|ledger| ledger.header.save())?.ok_or(Errno::EIO)?;
+        match objects::read(file, &only(bad.piece)) {
+            Err(Errno::EIO) => {}
+            other => return other.map(drop),
+        }
+        // Without a durable mark, the zeros could get a valid checksum.
         let is_marked = slot.run(|ledger| {
             ledger.mark(gfid, only(bad.piece));
             ledger.header.state.unreadable.remove(gfid, only(bad.piece));

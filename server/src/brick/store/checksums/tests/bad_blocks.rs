@@ -4,6 +4,7 @@ use super::{Brick, FILE, SET};
 use crate::brick::records::effect::Step;
 use crate::brick::sim::disk::content::Corruption::BadSector;
 use crate::brick::store::checksums::DAMAGED;
+use crate::brick::store::checksums::bad_blocks::BadBlock;
 use brickfs_common::errno::Errno;
 
 type Change = fn(&mut Brick) -> Result<(), Errno>;
@@ -80,4 +81,12 @@ fn no_crash_turns_a_bad_block_into_valid_zeros() {
             break;
         }
     }
+}
+
+#[test]
+fn a_block_that_is_readable_at_the_second_attempt_stays() {
+    let mut brick = brick(1);
+    let (checksums, reported) = (brick.checksums().clone(), BadBlock { piece: 1, is_needed: true });
+    checksums.free_bad_block(&mut checksums.lock(), &FILE, &brick.raw(), reported).unwrap();
+    assert_eq!((checksums.damaged(), brick.read(FILE, 4096, 1)), (Vec::new(), Ok(vec![1])));
 }
