@@ -150,7 +150,7 @@ impl Checksums {
         self.run(|ledger| work(&mut ledger.rows))?.ok_or(Errno::ESTALE)
     }
 
-    fn read_ahead(&self, table: TableId) {
+    pub(super) fn read_ahead(&self, table: TableId) {
         self.with(|ledger| ledger.dir.clone()).and_then(|dir| dir.read(&table.name()).ok());
     }
 }

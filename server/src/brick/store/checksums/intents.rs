@@ -18,8 +18,8 @@ const REGIONS_MAX: usize = 4 * FILES_MAX;
 /// Beyond so many files in one table, or in all, an intent covers a whole table.
 const FILES_PER_TABLE: usize = if cfg!(test) { 2 } else { 4 };
 const FILES_MAX: usize = if cfg!(test) { 4 } else { 1024 };
-/// Beyond so many tables, an intent covers a top table.
-const TABLES_MAX: usize = if cfg!(test) { 2 } else { 1024 };
+/// Beyond so many tables, an intent covers a top table. Both limits are twice as high where that spares a large file.
+const TABLES_MAX: usize = if cfg!(test) { 2 } else { 8192 };
 
 /// The use of an intent. Those that are read from the disk have zeros.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -48,6 +48,8 @@ pub struct Target {
     pub table: TableId,
     /// That table has a large file, which an intent for the table would include.
     pub is_table_costly: bool,
+    /// The same for its top table.
+    pub is_top_costly: bool,
 }
 
 /// The intents of one file.
@@ -138,7 +140,7 @@ impl Intents {
     }
 
     /// Covers a target, and returns the generation of the header that has to be durable before it is changed.
-    pub fn cover(&mut self, Target { gfid, pieces, table, is_table_costly }: Target, now: Use) -> u64 {
+    pub fn cover(&mut self, Target { gfid, pieces, table, is_table_costly, is_top_costly }: Target, now: Use) -> u64 {
         let has_room = || match is_table_costly {
             true => self.files.len() < 2 * FILES_MAX,
             false => {
@@ -147,7 +149,8 @@ impl Intents {
             }
         };
         if !self.files.contains_key(&gfid.0) && !has_room() {
-            let fits = self.tables.contains_key(&table) || self.tables.len() < TABLES_MAX;
+            let limit = if is_top_costly { 2 * TABLES_MAX } else { TABLES_MAX };
+            let fits = self.tables.contains_key(&table) || self.tables.len() < limit;
             return self.tables.entry(if fits { table } else { TableId::top_of(&gfid) }).or_insert(now).renew(now);
         }
         let generation = self.files.entry(gfid.0).or_insert_with(|| FileIntents::new(None)).cover(pieces, now);

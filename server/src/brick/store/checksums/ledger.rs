@@ -99,18 +99,13 @@ impl Ledger {
             None if is_closed && intents.is_empty() => ledger.journal.trim().map(|()| Vec::new())?,
             None => {
                 ledger.journal.discard()?;
-                intents.tables().try_for_each(|table| ledger.rows.discard(table))?;
+                intents.tables().for_each(|table| ledger.rows.discard_later(table));
                 intents.ranges().collect()
             }
         };
         for (gfid, pieces) in outdated {
             ledger.backlog.queue_visit(Gfid(gfid));
-            if !pieces.is_empty()
-                && let Some(row) = ledger.rows.get(&Gfid(gfid))?
-            {
-                let end = if pieces.end == ALL.end { ALL.end } else { pieces.end.min(row.size.div_ceil(PIECE_BYTES)) };
-                ledger.rows.update(&Gfid(gfid), |row| row.forget(pieces.start..end))?;
-            }
+            ledger.rows.forget_later(Gfid(gfid), pieces);
         }
         // No request waits for this yet. If the disk refuses it, the first change tries again.
         ledger.activate().ok();
@@ -191,7 +186,8 @@ impl Ledger {
         let (id, table) = self.rows.table_of(gfid)?;
         let has_regions = self.header.state.is_extended && table.rows().get(&gfid.0).is_some_and(Row::is_large);
         let (pieces, is_table_costly) = (if has_regions { pieces } else { ALL }, table.totals().large_files > 0);
-        Ok(self.header.intend(Target { gfid: *gfid, pieces, table: id, is_table_costly }, self.period))
+        let is_top_costly = self.rows.top_totals(gfid).large_files > 0;
+        Ok(self.header.intend(Target { gfid: *gfid, pieces, table: id, is_table_costly, is_top_costly }, self.period))
     }
 
     /// Ensures that a file is compared with its row after a kill.

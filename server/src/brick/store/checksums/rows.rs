@@ -4,11 +4,13 @@
 //! every table that was changing.
 
 use super::directory::{Directory, is_transient};
+use super::pieces::{ALL, PIECE_BYTES};
 use super::table::{Row, Table, TableId, Totals};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use lru::LruCache;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 /// The memory for unchanged tables.
 const CACHE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 32 << 20 };
@@ -17,6 +19,13 @@ pub const DIRTY_BYTES: u64 = 32 << 20;
 
 /// A table and its new file, or `None` if it is empty.
 pub type Encoded = (TableId, Option<Vec<u8>>);
+
+/// What a crash may have outdated in one top table. Reading all such tables at once would delay the opening of the brick.
+#[derive(Default)]
+struct Outdated {
+    tables: BTreeSet<TableId>,
+    pieces: Vec<(Gfid, Range<u64>)>,
+}
 
 /// The tables of a ledger, and their cache.
 pub struct Rows {
@@ -33,15 +42,27 @@ pub struct Rows {
     oversized: BTreeSet<TableId>,
     /// Of every top table that has been loaded.
     totals: BTreeMap<TableId, Totals>,
+    outdated: BTreeMap<TableId, Outdated>,
     has_lost_table: bool,
 }
 
 impl Rows {
     /// `stored` are the top tables on the disk.
     pub fn new(dir: Directory, stored: BTreeSet<TableId>) -> Rows {
-        let (dirty, oversized, totals) = Default::default();
+        let (dirty, oversized, totals, outdated) = Default::default();
         let (clean, uncounted) = (LruCache::unbounded(), stored.clone());
-        Rows { dir, clean, clean_memory: 0, dirty, stored, uncounted, oversized, totals, has_lost_table: false }
+        Rows {
+            dir,
+            clean,
+            clean_memory: 0,
+            dirty,
+            stored,
+            uncounted,
+            oversized,
+            totals,
+            outdated,
+            has_lost_table: false,
+        }
     }
 
     fn cached(&self, id: TableId) -> Result<&Table, Errno> {
@@ -125,8 +146,14 @@ impl Rows {
 
     /// Loads the tables on the way to a file, and returns the one with its row. Stops early before a table that `stops_at`.
     fn descend(&mut self, gfid: &Gfid, stops_at: impl Fn(&Rows, TableId) -> bool) -> Result<TableId, Errno> {
-        self.trim_cache();
         let mut id = TableId::top_of(gfid);
+        if let Some(outdated) = self.outdated.remove(&id)
+            && let Err(error) = self.drop_outdated(&outdated)
+        {
+            self.outdated.insert(id, outdated);
+            return Err(error);
+        }
+        self.trim_cache();
         while !stops_at(self, id) {
             self.load(id)?;
             if !self.cached(id)?.is_split() {
@@ -170,10 +197,41 @@ impl Rows {
         self.note_totals(id).map(|()| row)
     }
 
-    /// Drops the rows of a table, or of the one that was being split into it. Call it before anything else, in ID order.
-    pub fn discard(&mut self, table: TableId) -> Result<(), Errno> {
-        let id = self.descend(&table.first(), |_, id| id == table)?;
-        self.begin_anew(id)
+    /// Drops the rows of a table before their first use. Only for the recovery, as is `forget_later`.
+    pub fn discard_later(&mut self, table: TableId) {
+        self.outdated.entry(TableId::top(table.top_number())).or_default().tables.insert(table);
+    }
+
+    /// Drops the checksums of some pieces before their first use.
+    pub fn forget_later(&mut self, gfid: Gfid, pieces: Range<u64>) {
+        if !pieces.is_empty() {
+            self.outdated.entry(TableId::top_of(&gfid)).or_default().pieces.push((gfid, pieces));
+        }
+    }
+
+    /// A top table that still has something to drop. A checkpoint has to use it first, because it ends the intents.
+    pub fn outdated(&self) -> Option<TableId> {
+        self.outdated.keys().next().copied()
+    }
+
+    /// It can be repeated after an error.
+    fn drop_outdated(&mut self, outdated: &Outdated) -> Result<(), Errno> {
+        for table in &outdated.tables {
+            // This ends at a table above it if that was only about to be split.
+            let id = self.descend(&table.first(), |_, id| id == *table)?;
+            self.begin_anew(id)?;
+        }
+        for (gfid, pieces) in &outdated.pieces {
+            let Some(size) = self.get(gfid)?.map(|row| row.size) else { continue };
+            let end = if pieces.end == ALL.end { ALL.end } else { pieces.end.min(size.div_ceil(PIECE_BYTES)) };
+            self.update(gfid, |row| row.forget(pieces.start..end))?;
+        }
+        Ok(())
+    }
+
+    /// The totals of a file's top table.
+    pub fn top_totals(&self, gfid: &Gfid) -> Totals {
+        self.totals.get(&TableId::top_of(gfid)).copied().unwrap_or_default()
     }
 
     /// Up to `max` wanted files of one table from a gfid on, and where further ones may begin. Skips uncounted tables.

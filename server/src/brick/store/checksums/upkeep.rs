@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 /// An unused intent outlasts so many periodic checkpoints, so a file that is overwritten regularly needs no further sync.
 const INTENT_PERIODS: u64 = 3;
-/// A ledger that cannot store so many bytes of changed rows is given up.
+/// A ledger that repeatedly cannot store so many bytes of changed rows is given up.
 const DIRTY_BYTES_MAX: u64 = 3 * DIRTY_BYTES;
 
 /// Whether a round of upkeep ends with a checkpoint.
@@ -71,7 +71,7 @@ impl Checksums {
         }
         match self.checkpoint(checkpoint, flush) {
             Ok(()) => self.lock().problem = None,
-            Err(error) if dirty_memory() > DIRTY_BYTES_MAX => self.lock().give_up(error),
+            Err(error) if has_problem && dirty_memory() > DIRTY_BYTES_MAX => self.lock().give_up(error),
             Err(error) => self.lock().note_problem("cannot be saved", error),
         }
     }
@@ -144,6 +144,10 @@ impl Checksums {
     }
 
     fn checkpoint(&self, checkpoint: Checkpoint, flush: Flush) -> Result<(), Errno> {
+        while let Some(top) = self.with(|ledger| ledger.rows.outdated()).flatten() {
+            self.read_ahead(top);
+            self.run(|ledger| ledger.rows.get(&top.first()).map(drop))?;
+        }
         let (dir, tables, pages) =
             self.step(|ledger| Ok((ledger.dir.clone(), ledger.begin_checkpoint()?, ledger.sums.dirty_pages())))?;
         pages.into_iter().try_for_each(|page| self.step(|ledger| ledger.sums.write_page(page)))?;

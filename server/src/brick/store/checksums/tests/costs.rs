@@ -127,3 +127,20 @@ fn a_rebuild_marks_a_bad_block_and_hashes_its_neighbours() {
     assert_eq!(status.data_bytes - status.covered_bytes, PIECE_BYTES);
     assert_eq!(brick.checksums().damaged(), [(FILE, 4096..8192)]);
 }
+
+#[test]
+fn opening_a_brick_after_a_power_loss_reads_no_table() {
+    let [few, many] = [1, 30].map(|changed| {
+        let mut brick = Brick::new(0).with_small_files(30);
+        (0..changed).for_each(|index| brick.write(nth(index), 0, b"new").unwrap());
+        brick.take_counts();
+        brick.lose_power(|count| count - 1);
+        let read_bytes = brick.take_counts().read_bytes;
+        // The intents end before anything has used their tables.
+        checkpoint(&brick, Checkpoint::Complete);
+        brick.restart();
+        assert!((0..changed).all(|index| brick.read(nth(index), 0, 3) == Ok(b"new".to_vec())));
+        read_bytes
+    });
+    assert_eq!(few, many);
+}
