@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-/// A checkpoint is due after this time, or after so many names and objects.
+/// A checkpoint is due after this time for every four sets, since each set may flush all others for it, or after so many
+/// names and objects.
 const INTERVAL: Duration = Duration::from_secs(10);
 const WORK_MAX: usize = if cfg!(test) { 8 } else { 1 << 18 };
 /// Part of the hash. Raise it when the type of any position changes.
@@ -36,12 +37,14 @@ pub struct Checkpoints {
     run: u64,
     work: usize,
     last: Instant,
+    interval: Duration,
 }
 
 impl Checkpoints {
     /// `run` must differ whenever the work has to start again.
     pub fn new(xattr: &'static [u8], map: &VolumeMap, run: &impl Serialize) -> Checkpoints {
-        Checkpoints { xattr, run: hash(&(FORMAT, resets(map), run)), work: 0, last: Instant::now() }
+        let interval = INTERVAL * map.live_sets().count().div_ceil(4) as u32;
+        Checkpoints { xattr, interval, run: hash(&(FORMAT, resets(map), run)), work: 0, last: Instant::now() }
     }
 
     /// The position that this or an earlier primary has saved in the same run.
@@ -55,9 +58,14 @@ impl Checkpoints {
         self.work += work;
     }
 
+    /// Makes a checkpoint due now.
+    pub fn hasten(&mut self) {
+        self.work = WORK_MAX;
+    }
+
     /// Whether it is time to `save`.
     pub fn is_due(&self) -> bool {
-        self.work >= WORK_MAX || self.work > 0 && self.last.elapsed() >= INTERVAL
+        self.work >= WORK_MAX || self.work > 0 && self.last.elapsed() >= self.interval
     }
 
     /// Saves a position, unless the set's `life` is over. No failure that keeps the run may undo the work before it.

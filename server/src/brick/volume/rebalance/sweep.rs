@@ -57,6 +57,8 @@ pub struct Sweep<'a> {
     /// The last checkpoint, and the lives of all sets at it.
     durable: (Stage, Position),
     lives: Vec<u64>,
+    /// The last checkpoint before a damaged name. No later one is saved, because the next primary may be able to read it.
+    before_damage: Option<(Stage, Position)>,
 }
 
 impl<'a> Sweep<'a> {
@@ -65,7 +67,18 @@ impl<'a> Sweep<'a> {
         let first = if map.is_after_loss() { Stage::Homes { has_waiting: false } } else { Stage::Names };
         let durable = checkpoints.load(site).unwrap_or((first, Position::default()));
         let (stage, walk) = (durable.0, Walk::new(&[Area::Dirs], durable.1.clone()));
-        Sweep { site, map, life, checkpoints, stage, walk, untold: Vec::new(), durable, lives: Vec::new() }
+        Sweep {
+            site,
+            map,
+            life,
+            checkpoints,
+            stage,
+            walk,
+            untold: Vec::new(),
+            durable,
+            lives: Vec::new(),
+            before_damage: None,
+        }
     }
 
     fn go_to(&mut self, (stage, position): (Stage, Position)) {
@@ -111,7 +124,7 @@ impl<'a> Sweep<'a> {
             self.go_to(self.durable.clone());
         }
         if self.checkpoints.is_due() {
-            self.checkpoints.save(self.site, self.life, &self.durable);
+            self.checkpoints.save(self.site, self.life, self.before_damage.as_ref().unwrap_or(&self.durable));
         }
         Ok(())
     }
@@ -128,7 +141,15 @@ impl<'a> Sweep<'a> {
         };
         let count = names.len();
         names.retain(|name| new_owner(name).is_some());
-        for (place, meta) in self.walk.natives(site, parent, names).inspect_err(|_| self.go_to((self.stage, before)))? {
+        let natives = self.walk.natives(site, parent, names).and_then(|natives| {
+            let passing =
+                natives.iter().filter_map(|(_, meta)| meta.as_ref().err().copied()).find(|it| !is_damage(*it));
+            passing.map_or(Ok(natives), Err)
+        });
+        for (place, meta) in natives.inspect_err(|_| self.go_to((self.stage, before)))? {
+            if meta.is_err() && self.before_damage.is_none() {
+                self.before_damage = Some(self.durable.clone());
+            }
             // A damaged name has been reported, and leads nowhere under either layout.
             let (Ok(meta), Some((owner, name))) = (meta, new_owner(&place.name)) else { continue };
             self.untold.push(Moved { owner, parent, name, claim: Claim { gfid: meta.gfid.0, home: site.set } });
@@ -158,6 +179,11 @@ impl<'a> Sweep<'a> {
         self.walk.advance();
         Ok(())
     }
+}
+
+/// Whether a name cannot be read because of the brick, and not for lack of memory or descriptors.
+fn is_damage(error: Stop) -> bool {
+    matches!(error, Stop::Failed(errno) if errno.is_of_disk() && errno != Errno::ENOMEM)
 }
 
 impl Task for Sweep<'_> {

@@ -108,6 +108,11 @@ impl Task for Scan<'_> {
         }
         let obstacle = self.sets.iter().find_map(SetScan::obstacle);
         if self.begin_next_round().await {
+            // Names with a wrong project are left until the quotas' round has reached them, which is no failure.
+            let is_tagging = self.shards[0].world().volume_state().is_some_and(|state| state.quotas.needs_round());
+            if is_tagging && self.rounds + 1 >= ROUNDS_MAX {
+                return Ok(Step::Wait(PAUSE_FIRST));
+            }
             self.rounds += 1;
             let cause =
                 || obstacle.unwrap_or_else(|| "every pass finds more to repair: see the log of brickd".to_owned());

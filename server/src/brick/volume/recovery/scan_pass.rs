@@ -172,6 +172,7 @@ impl<'a> SetScan<'a> {
                 self.retries.pop_front();
             }
             self.take(check);
+            self.save_if_due(0).await;
             return Ok(0);
         }
         match self.progress.stage {
@@ -213,6 +214,10 @@ impl<'a> SetScan<'a> {
         let progress = &mut self.progress;
         self.repairs += check.repairs;
         self.last_error = check.errors.last().copied().or(self.last_error);
+        if check.repairs > 0 && !progress.has_repaired {
+            // A successor would find nothing wrong there, and has to know that another pass is needed.
+            self.checkpoints.iter_mut().for_each(Checkpoints::hasten);
+        }
         progress.has_repaired |= check.repairs > 0;
         progress.is_incomplete |= check.needs_pass;
         for thing in check.left {
@@ -232,13 +237,16 @@ impl<'a> SetScan<'a> {
         if let Some(visit) = &self.visit {
             position.after = visit.last_name().to_vec();
         }
+        progress.left.extend(self.retries.iter().cloned());
         if !postcard::to_allocvec(&progress.left).is_ok_and(|left| left.len() <= SAVED_LEFT_BYTES) {
             (progress.left, progress.is_incomplete) = (BTreeSet::new(), true);
         }
         checkpoints.save(self.site, self.life, &(progress, position));
         // What was held is free by now, and must not pile up. A directory can take too long to be tried each time.
-        let is_small = |thing: &Thing| !matches!(thing, Thing::Dir(_) | Thing::Count(_));
-        self.retries.extend(self.progress.left.extract_if(.., is_small).take(LEFT_MAX / 16));
+        let is_small = |thing: &&Thing| !matches!(thing, Thing::Dir(_) | Thing::Count(_));
+        let again: Vec<Thing> = self.progress.left.iter().filter(is_small).take(LEFT_MAX / 16).cloned().collect();
+        self.progress.left.retain(|thing| !again.contains(thing));
+        self.retries.extend(again);
     }
 }
 
