@@ -258,6 +258,10 @@ impl Primary {
             stream.unlisted = (from, from);
             stream.forget = plan.forget;
             for effect in self.window.owe(brick, &plan.has) {
+                // A checkpoint can be ahead of this primary's mark. The replica must not apply such an effect again.
+                if remainder.is_some() {
+                    stream.plan.add(&effect.keys);
+                }
                 stream.owe(effect);
             }
             self.next_stage(base, brick);

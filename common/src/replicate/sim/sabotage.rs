@@ -48,8 +48,6 @@ pub enum Sabotage {
     ForgetsTheJoiner,
     /// PROTOCOL 21: effects are applied as they come.
     AppliesAsTheyCome,
-    /// PROTOCOL 19: a member's process goes on from what a former one has reported.
-    GoesOnForTheFormer,
     /// R7: an older copy of a brick counts as what it says.
     BelievesOlderCopies,
     /// PROTOCOL 35: only the primary syncs, the others say that they have.
@@ -57,7 +55,7 @@ pub enum Sabotage {
 }
 
 /// Each mistake, with a seed near which it is found: the search begins there.
-pub const ALL: [(Sabotage, u64); 20] = [
+pub const ALL: [(Sabotage, u64); 19] = [
     (Sabotage::AcksWhatItSends, 0),
     (Sabotage::TakesLowerEpochs, 30),
     (Sabotage::RemovesBeforeTheCommit, 0),
@@ -75,7 +73,6 @@ pub const ALL: [(Sabotage, u64); 20] = [
     (Sabotage::HealsWithoutRecord, 1_900),
     (Sabotage::ForgetsTheJoiner, 0),
     (Sabotage::AppliesAsTheyCome, 0),
-    (Sabotage::GoesOnForTheFormer, 22_389),
     (Sabotage::BelievesOlderCopies, 0),
     (Sabotage::SyncsAlone, 350),
 ];
@@ -114,11 +111,6 @@ impl Sabotage {
             {
                 let apply = ToMember::Apply { effect, is_dropped: false, acked };
                 Ok((member.map().primary, Message::ToMember(member.stream(), apply)))
-            }
-            (Sabotage::GoesOnForTheFormer, Message::ToMember(stream, message))
-                if stream.member != 0 && stream.begun() == member.stream().begun() =>
-            {
-                Ok((from, Message::ToMember(member.stream(), message)))
             }
             (Sabotage::AppliesAsTheyCome, Message::ToMember(stream, ToMember::Apply { effect, is_dropped, acked })) => {
                 let effect = Arc::new(Ordered { after: Vec::new(), ..Ordered::clone(&effect) });

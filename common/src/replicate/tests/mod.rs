@@ -3,6 +3,7 @@
 mod long_heals;
 mod partly_healed;
 mod restored;
+mod resumed;
 mod set;
 mod syncs;
 

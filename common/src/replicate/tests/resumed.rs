@@ -1,0 +1,36 @@
+//! What a replica may continue from an earlier stream or process.
+
+use super::set::{A, B, P, Set};
+use crate::membership::set::LeaveReason;
+use crate::membership::transition::SetChange;
+use crate::replicate::full_heal::{Checkpoint, Cursor, Limits};
+use crate::replicate::journal::Journal;
+use crate::replicate::message::{Acked, Action, Message, ToMember, ToPrimary};
+
+#[test] // PROTOCOL 17
+fn a_resumed_heal_does_not_apply_an_effect_that_its_checkpoint_covers() {
+    let mut set = Set::new(3);
+    set.member(P).enable_offers(Limits::SMALL);
+    set.change(SetChange::RemoveMember { brick: B, reason: LeaveReason::Lost, successor: None });
+    // The effect stays in doubt, as it would on a new primary that has not heard of its acknowledgement.
+    set.hangs = Some(A);
+    let position = set.member(P).next_position();
+    set.write(1, 1);
+    let checkpoint = Checkpoint { position, frontier: Cursor::End, dirty: Vec::new(), passed: (1, 1) };
+    set.member(B).restore_checkpoint(Some(Box::new(checkpoint)));
+    set.change(SetChange::StartCatchUp { brick: B, incarnation: 1 });
+    set.pass(1_000);
+    assert_eq!(set.applied, [(B, position.seq, true)]);
+}
+
+#[test] // PROTOCOL 19
+fn a_restarted_replica_refuses_a_stream_that_continues_from_its_former_report() {
+    let mut set = Set::new(2);
+    let (former, now_ms) = (set.member(A).stream(), set.now_ms);
+    set.start(A, 2, Journal::default());
+    set.member(A).on_message(now_ms, P, Message::ToMember(former.begun(), ToMember::Begin));
+    set.member(A).take_actions();
+    set.member(A).on_message(now_ms, P, Message::ToMember(former, ToMember::Mark(Acked::default())));
+    let message = Message::ToPrimary(former, ToPrimary::Stale { epoch: former.epoch });
+    assert_eq!(set.member(A).take_actions(), [Action::Send { to: P, message }]);
+}
