@@ -192,3 +192,22 @@ fn requests_are_served_and_synced_while_an_image_is_healed_in_place() {
         });
     }
 }
+
+#[test]
+fn a_start_after_a_mkdir_does_not_list_its_parent() {
+    let [small, large] = [10, 100].map(|files| {
+        play(volume(1, 1), |stage| {
+            (0..files).for_each(|nth| _ = stage.create((ROOT, &format!("f{nth}"))));
+            stage.mkdir((ROOT, "last"));
+            let last = stage.log(0).pop().unwrap();
+            stage.kill(0);
+            stage.boot(0);
+            let mut store = crate::brick::sim::server::open_primary(stage.process(0), SetId(0));
+            stage.take_counts(0);
+            assert_eq!(store.redo(&last), Ok(true));
+            stage.kill(0);
+            stage.take_counts(0).entries
+        })
+    });
+    assert_eq!(small, large);
+}

@@ -18,6 +18,8 @@ use crate::brick::store::fs::{self, File};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::name::RESERVED_ROOT_NAME;
+use rustix::fs::FileType;
 
 /// The smallest page size.
 const PAGE_BYTES: u64 = 4096;
@@ -65,8 +67,9 @@ fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
             }
             Step::Copy { place, .. } if store.has_dir(&place.parent())? => store.apply_step(step, &at)?,
             // Counted anew: what the effect knew of the number may be older or newer than the brick.
-            Step::TouchDir { gfid, subdirs: Some(_) } if store.has_dir(&Gfid(*gfid))? => {
-                let subdirs = Some(count_subdirs(store, &Gfid(*gfid))?);
+            Step::TouchDir { gfid, subdirs: Some(logged) } if store.has_dir(&Gfid(*gfid))? => {
+                let is_done = stands && !store.mount.lost_power() && store.meta(&Gfid(*gfid))?.subdirs == *logged;
+                let subdirs = Some(if is_done { *logged } else { count_subdirs(store, &Gfid(*gfid))? });
                 store.apply_step(&Step::TouchDir { gfid: *gfid, subdirs }, &at)?;
             }
             Step::TouchDir { gfid, .. } if is_before(store, &Gfid(*gfid), &at)? => store.apply_step(step, &at)?,
@@ -132,10 +135,16 @@ fn is_before(store: &mut PosixStore, gfid: &Gfid, at: &Stamp) -> Result<bool, Er
     }
 }
 
-/// Subdirectories that are homed on this set.
+/// Subdirectories that are homed on this set. It reads no inodes of files.
 fn count_subdirs(store: &mut PosixStore, gfid: &Gfid) -> Result<u32, Errno> {
-    let mut count = 0;
-    for name in store.names(gfid)? {
+    let (dir, mut count) = (store.dir(gfid)?, 0);
+    for entry in fs::entries(super::open_dir(&dir, b".")?).map_err(errno)? {
+        let fs::Entry { name, kind, .. } = entry.map_err(errno)?;
+        if !matches!(kind, FileType::Directory | FileType::Unknown)
+            || (*gfid == Gfid::ROOT && name == RESERVED_ROOT_NAME)
+        {
+            continue;
+        }
         let set = store.set;
         let is_native_dir = |meta: Meta| meta.kind == Kind::Directory && meta.home == set;
         count += u32::from(store.entry(gfid, &name)?.is_some_and(is_native_dir));
