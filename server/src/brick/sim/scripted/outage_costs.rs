@@ -134,7 +134,7 @@ fn cost_of_outage(blocks: u64, ahead: usize) -> u64 {
 fn a_replica_that_leaves_after_a_common_outage_is_not_compared_in_full() {
     for ahead in 0..2 {
         let [small, large] = [4, 40].map(|blocks| cost_of_outage(blocks, ahead));
-        assert!(large <= small + small / 2, "{small} and {large} bytes");
+        assert!(small.max(large) <= 10 * BLOCK, "{small} and {large} bytes");
     }
 }
 
