@@ -346,8 +346,7 @@ fn open_member(
     let dot_dir = path.join(DOT_DIR);
     let mut note = BrickNote::open(&ways.notes, member.brick, member.incarnation)
         .with_context(|| format!("cannot open the brick's progress record in {}", ways.notes.display()))?;
-    let previous_run = last_run(&dot_dir)?;
-    let is_older = note.noted().tells_older(previous_run, reading.flushed());
+    let is_older = note.noted().tells_older(last_run(&dot_dir)?, reading.flushed());
     // On the disk before anything else is changed: what is written from here on says that the brick is a new one.
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
@@ -357,12 +356,7 @@ fn open_member(
     let may_lead = set.in_sync.contains(&member.brick) && !torn.is_torn();
     roll_back_lost_commits(&mut *store, set.id, may_lead).map_err(open_error)?;
     let now = ways.machine.now();
-    let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
-    let now_us = u64::try_from(now_us).unwrap_or(0);
-    // Backups ignore a process with a lower number than one they know. After a rollback, only the clock is still ahead.
-    let (run, first_seq) = begin_run(&dot_dir, reading.last(), now_us, note.noted().run.max(now_us))?;
-    let trail = open_trail(&*store, (previous_run, run), reading.last()).map_err(open_error)?;
-    note.note_run(run).context("cannot write the brick's progress record")?;
+    let (run, first_seq, trail) = begin_process(&*store, &mut note, reading.last(), now)?;
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
@@ -381,11 +375,7 @@ fn open_member(
         engine.note_at(time, position, note).map_err(open_error)?;
     }
     let recent = in_doubt(&reading).map_err(open_error)?;
-    let mut scanned = find_doubtful(engine.store(), &reading, trail.as_ref(), older.is_some()).map_err(open_error)?;
-    if reading.lost_at.is_some() {
-        let key = scan_record::write_before_heal(&mut engine, now);
-        scanned.iter_mut().filter(|keys| !keys.contains(&key)).for_each(|keys| keys.push(key.clone()));
-    }
+    let scanned = keys_to_heal(&mut engine, &reading, trail.as_ref(), older.is_some(), now).map_err(open_error)?;
     let mut stored = ways.machine.open_index(set.id, &dot_dir)?;
     let older_since = older.as_ref().map(|older| older.since_epoch);
     let mut journal = reading.journal(stored.load(change_index_bytes(&map.options)), scanned, older_since);
@@ -414,6 +404,40 @@ fn open_member(
     engine.start_replica(Replica::new(me, machine, history_file, around, found), cut_write);
     let results = reading.results().iter().chain(reading.effects().map(|(effect, _)| effect));
     Ok((engine, results.cloned().collect()))
+}
+
+/// Numbers this process and its first effect, and passes the trail on to it. `last` is the end of the log.
+fn begin_process(
+    store: &dyn WritableStore,
+    note: &mut BrickNote,
+    last: Position,
+    now: Timestamp,
+) -> anyhow::Result<(u64, u64, Option<Trail>)> {
+    let dot_dir = store.path().join(DOT_DIR);
+    let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
+    let (now_us, previous) = (u64::try_from(now_us).unwrap_or(0), last_run(&dot_dir)?);
+    // Backups ignore a process with a lower number than one they know. After a rollback, only the clock is still ahead.
+    let (run, first_seq) = begin_run(&dot_dir, last, now_us, note.noted().run.max(now_us))?;
+    let trail =
+        open_trail(store, (previous, run), last).with_context(|| format!("cannot open {}/trail", dot_dir.display()))?;
+    note.note_run(run).context("cannot write the brick's progress record")?;
+    Ok((run, first_seq, trail))
+}
+
+/// What `find_doubtful` finds, and the "scan pending" record that a power loss adds.
+fn keys_to_heal(
+    engine: &mut SetEngine,
+    reading: &LogReading,
+    trail: Option<&Trail>,
+    is_older: bool,
+    now: Timestamp,
+) -> Result<Option<Vec<Key>>, Errno> {
+    let mut scanned = find_doubtful(engine.store(), reading, trail, is_older)?;
+    if reading.lost_at.is_some() {
+        let key = scan_record::write_before_heal(engine, now);
+        scanned.iter_mut().filter(|keys| !keys.contains(&key)).for_each(|keys| keys.push(key.clone()));
+    }
+    Ok(scanned)
 }
 
 /// Opens the trail, if the file system keeps metadata in order. A full brick must still open, so it goes without.
