@@ -159,26 +159,9 @@ impl Backup {
                 acked.into_iter().for_each(|acked| take_mark(base, acked));
                 self.take(base, from, effect, is_dropped);
             }
-            ToMember::Heal { position, key, .. } if base.journal.has(position) => {
-                let keys = healed_again(base, position, key);
-                answer(base, from, stream, ToPrimary::Healed { position, keys });
+            ToMember::Heal { .. } | ToMember::TakeOut { .. } | ToMember::Offer { .. } => {
+                take_heal(base, from, stream, message)
             }
-            ToMember::Heal { position, key, content } => {
-                base.out.push(Action::TakeOver { stream, from, position, key, content });
-            }
-            ToMember::TakeOut { position, keys } if base.journal.has(position) => {
-                let keys = base.journal.keys_at(position).map_or(keys, <[Key]>::to_vec);
-                answer(base, from, stream, ToPrimary::Healed { position, keys });
-            }
-            ToMember::TakeOut { position, keys } => {
-                base.out.push(Action::TakeOut { stream, from, position, keys });
-            }
-            // The answer has been lost. The primary heals the names one by one.
-            ToMember::Offer { position, offer: Offer::Names(names) } if base.journal.has(position) => {
-                let keys = names.into_iter().map(|(key, _)| key).collect();
-                self.take_message(base, from, stream, ToMember::TakeOut { position, keys });
-            }
-            ToMember::Offer { position, offer } => base.out.push(Action::Match { stream, from, position, offer }),
             ToMember::Checkpoint(checkpoint) => resume::keep(base, checkpoint),
             ToMember::ListPage { floor, request } => {
                 base.raise_floor(floor);
@@ -282,6 +265,33 @@ impl Backup {
             base.out.push(Action::Apply { stream, from, effect, is_dropped });
         }
         self.begin_flushes(base);
+    }
+}
+
+/// Passes a step of a heal to the driver, or answers a repeated one.
+fn take_heal(base: &mut Base, from: BrickId, stream: Stream, message: ToMember) {
+    match message {
+        ToMember::Heal { position, key, .. } if base.journal.has(position) => {
+            let keys = healed_again(base, position, key);
+            answer(base, from, stream, ToPrimary::Healed { position, keys });
+        }
+        ToMember::Heal { position, key, content } => {
+            base.out.push(Action::TakeOver { stream, from, position, key, content });
+        }
+        ToMember::TakeOut { position, keys } if base.journal.has(position) => {
+            let keys = base.journal.keys_at(position).map_or(keys, <[Key]>::to_vec);
+            answer(base, from, stream, ToPrimary::Healed { position, keys });
+        }
+        ToMember::TakeOut { position, keys } => {
+            base.out.push(Action::TakeOut { stream, from, position, keys });
+        }
+        // The answer has been lost. The primary heals the names one by one.
+        ToMember::Offer { position, offer: Offer::Names(names) } if base.journal.has(position) => {
+            let keys = names.into_iter().map(|(key, _)| key).collect();
+            take_heal(base, from, stream, ToMember::TakeOut { position, keys });
+        }
+        ToMember::Offer { position, offer } => base.out.push(Action::Match { stream, from, position, offer }),
+        _ => {}
     }
 }
 
