@@ -161,8 +161,9 @@ fn requests_are_served_and_synced_while_an_image_is_healed_in_place() {
             keep_both_in_sync(stage);
             let [image, small] = [("image", 48), ("small", 1)].map(|(name, blocks)| create_image(stage, name, blocks));
             become_idle(stage);
-            stage.run(write(image, 40 * BLOCK, b"in doubt"));
             stage.run(write(small, 0, b"in doubt"));
+            // This comes last, so that no flush of the log keeps its record.
+            stage.run(write(image, 40 * BLOCK, b"in doubt"));
             let is_of_image =
                 move |offer: &Offer| matches!(offer, Offer::Data(Key::Data { gfid, .. }, _) if *gfid == image.gfid);
             let heals_image = stage
