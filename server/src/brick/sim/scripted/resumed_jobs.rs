@@ -338,3 +338,21 @@ fn subdirectories_are_counted_exactly_while_they_change() {
         });
     }
 }
+
+#[test]
+fn a_check_of_striped_files_outlasts_a_switchover() {
+    play(Scenario { stripe: 2, ..scenario(2, 2) }, |stage| {
+        let volume = stage.process(0).server().unwrap().volume;
+        // Node 0 asks the former primary until it gets the new map.
+        let late = stage.hold(|message| matches!(message.body, Body::Map(_)) && message.to == Host::Node(0));
+        stage.promote(1, 2);
+        stage.settle();
+        let release = async {
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            stage.cluster.rules.end(late, true);
+        };
+        let check = crate::brick::volume::stripes::inquiry::check(&volume);
+        let (faults, ()) = stage.block_on(futures::future::join(check, release));
+        assert!(faults.is_empty(), "{faults:?}");
+    });
+}

@@ -8,6 +8,7 @@ use crate::brick::store::posix::parts::part_path;
 use crate::brick::volume::Volume;
 use crate::brick::volume::namespace::lookup;
 use crate::brick::volume::namespace::lookup::Seen;
+use crate::brick::volume::rebalance::calls::Cursor;
 use crate::brick::volume::rebalance::parts;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -17,6 +18,8 @@ use brickfs_common::name::Name;
 use brickfs_common::stripes::{Location, Marker, Piece, PieceLocation, Stripes, is_partial, piece_of};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use futures::future::try_join_all;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Most faults that a check lists.
 const FAULTS_MAX: usize = 1000;
@@ -26,6 +29,16 @@ pub const WITHOUT_FILE: &str = "belongs to no file";
 const RESIZE_WITHIN_S: u64 = 30;
 /// Files or parts that are checked at once.
 const AT_ONCE: usize = 32;
+/// How long a page is repeated while a set changes its primary, and the pause between the attempts.
+const FAILOVER_WITHIN: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// Where the check of a set goes on.
+#[derive(Clone, Copy)]
+enum Page {
+    Files(Cursor),
+    PartsAfter(Option<Gfid>),
+}
 
 /// One line for each fault in the striped files of a volume.
 pub async fn check(volume: &Volume) -> Vec<String> {
@@ -47,26 +60,49 @@ pub async fn check(volume: &Volume) -> Vec<String> {
 }
 
 async fn check_set(volume: &Volume, stripes: Stripes, set: SetId, faults: &mut Vec<String>) -> Result<(), Stop> {
-    let mut cursor = Some(parts::FIRST_FILE);
-    while let Some(from) = cursor.filter(|_| faults.len() <= FAULTS_MAX) {
-        let files;
-        (files, cursor) = parts::ask_files(volume, set, from).await?;
-        for some in files.chunks(AT_ONCE) {
-            let check = some.iter().map(|(gfid, path)| check_file(volume, stripes, (*gfid, set), path));
-            faults.extend(try_join_all(check).await?.into_iter().flatten());
+    let (mut next, mut failing_since) = (Some(Page::Files(parts::FIRST_FILE)), None::<Instant>);
+    while let Some(page) = next.filter(|_| faults.len() <= FAULTS_MAX) {
+        let known = faults.len();
+        match check_page(volume, stripes, (set, page), faults).await {
+            Ok(following) => (next, failing_since) = (following, None),
+            Err(error) => {
+                if !error.is_retry() || failing_since.get_or_insert_with(Instant::now).elapsed() >= FAILOVER_WITHIN {
+                    return Err(error);
+                }
+                faults.truncate(known);
+                volume.world().rest(RETRY_PAUSE).await;
+            }
         }
-    }
-    let mut after = None;
-    while faults.len() <= FAULTS_MAX {
-        let page = parts::ask_parts(volume, set, after).await?;
-        for some in page.chunks(AT_ONCE) {
-            let check = some.iter().map(|(gfid, _)| check_part(volume, stripes, ObjectRef { gfid: *gfid, home: set }));
-            faults.extend(try_join_all(check).await?.into_iter().flatten());
-        }
-        let Some((last, _)) = page.last() else { break };
-        after = Some(*last);
     }
     Ok(())
+}
+
+/// Returns the next page.
+async fn check_page(
+    volume: &Volume,
+    stripes: Stripes,
+    (set, page): (SetId, Page),
+    faults: &mut Vec<String>,
+) -> Result<Option<Page>, Stop> {
+    match page {
+        Page::Files(from) => {
+            let (files, next) = parts::ask_files(volume, set, from).await?;
+            for some in files.chunks(AT_ONCE) {
+                let check = some.iter().map(|(gfid, path)| check_file(volume, stripes, (*gfid, set), path));
+                faults.extend(try_join_all(check).await?.into_iter().flatten());
+            }
+            Ok(Some(next.map_or(Page::PartsAfter(None), Page::Files)))
+        }
+        Page::PartsAfter(after) => {
+            let found = parts::ask_parts(volume, set, after).await?;
+            for some in found.chunks(AT_ONCE) {
+                let check =
+                    some.iter().map(|(gfid, _)| check_part(volume, stripes, ObjectRef { gfid: *gfid, home: set }));
+                faults.extend(try_join_all(check).await?.into_iter().flatten());
+            }
+            Ok(found.last().map(|(last, _)| Page::PartsAfter(Some(*last))))
+        }
+    }
 }
 
 async fn check_file(
