@@ -64,18 +64,28 @@ pub(super) fn survey_page(site: Site<'_>, from: Cursor, layout: &Layout, is_leav
         return Err(Errno::EPROTO.into());
     }
     let SetFacts { total_bytes, available_bytes, .. } = overflow::answer_facts(site, None)?;
-    let (mut stored, mut moves, mut hard_linked) = (Shares::default(), BTreeMap::<SetId, Shares>::new(), 0);
-    let (found, next) = pages::names(site, from)?;
-    for (place, attr) in found.into_iter().filter_map(|found| Some((found.place, found.attr.ok()?))) {
-        stored.add(&attr);
-        match fate_of(site, layout, is_leaving, (&place, &attr))? {
-            Fate::Stays => {}
-            Fate::HardLinked => hard_linked += 1,
-            Fate::MovesTo(to) => moves.entry(to).or_default().add(&attr),
+    let (survey, next) = pages::names(site, from, |found, totals| {
+        let mut page = Survey { total_bytes, available_bytes, ..Survey::default() };
+        for (place, attr) in found.into_iter().filter_map(|found| Some((found.place, found.attr.ok()?))) {
+            page.stored += totals.stored.add(&attr);
+            match fate_of(site, layout, is_leaving, (&place, &attr))? {
+                Fate::Stays => {}
+                Fate::HardLinked => page.hard_linked += 1,
+                Fate::MovesTo(to) => {
+                    *page.moves.entry(to).or_default() += totals.moves.entry(to).or_default().add(&attr)
+                }
+            }
         }
-    }
-    let moves = moves.into_iter().map(|(to, shares)| (to, shares.amount())).collect();
-    Ok(Reply::Survey(Survey { total_bytes, available_bytes, stored: stored.amount(), moves, hard_linked }, next))
+        Ok(page)
+    })?;
+    Ok(Reply::Survey(survey, next))
+}
+
+/// The sums of a survey's pages so far. The names of a file may be on several pages, and must be rounded only once.
+#[derive(Default)]
+pub(super) struct Totals {
+    stored: Shares,
+    moves: BTreeMap<SetId, Shares>,
 }
 
 /// What a run does with a name.
@@ -110,10 +120,14 @@ pub(super) struct Shares {
 impl Shares {
     const ONE: u128 = 1 << 32;
 
-    pub fn add(&mut self, attr: &Attr) {
+    /// Returns by how much the rounded amount has grown.
+    pub fn add(&mut self, attr: &Attr) -> Amount {
+        let before = self.amount();
         let names = if is_linked(attr) { u128::from(attr.nlink) } else { 1 };
         self.files += Shares::ONE / names;
         self.bytes += Shares::ONE * u128::from(amount_of(attr).bytes) / names;
+        let after = self.amount();
+        Amount { files: after.files.saturating_sub(before.files), bytes: after.bytes.saturating_sub(before.bytes) }
     }
 
     pub fn amount(&self) -> Amount {

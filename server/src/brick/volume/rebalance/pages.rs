@@ -2,6 +2,7 @@
 //! new one would have to read a large directory again.
 
 use super::Site;
+use super::inquiry::Totals;
 use super::walk::{Found, Position, Walk};
 use crate::brick::set::Stop;
 use crate::brick::store::walker::{Area, Walker};
@@ -43,6 +44,7 @@ pub struct Paged {
     cursor: Cursor,
     /// The names that a new walk has yet to pass before it is at the cursor.
     behind: u64,
+    totals: Totals,
     used_at: Instant,
 }
 
@@ -69,7 +71,14 @@ impl Paged {
         let mut all = site.volume.shared.jobs.walks.lock();
         Ok(match all.iter().rposition(|kept| (kept.subject, kept.cursor) == (subject, cursor)) {
             Some(index) => all.remove(index),
-            None => Paged { walk, subject, cursor, behind: cursor.passed, used_at: Instant::now() },
+            None => Paged {
+                walk,
+                subject,
+                cursor,
+                behind: cursor.passed,
+                totals: Totals::default(),
+                used_at: Instant::now(),
+            },
         })
     }
 
@@ -89,8 +98,12 @@ pub fn turns() -> impl Iterator<Item = usize> {
     (0..PAGE_TURNS).take_while(move |_| start.elapsed() < PAGE_TIME)
 }
 
-/// A page of the names that are homed on the set, perhaps empty, and where the next one starts.
-pub fn names(site: Site<'_>, mut cursor: Cursor) -> Result<(Vec<Found>, Option<Cursor>), Stop> {
+/// The `answer` to a page of the names that are homed on the set, which may be empty, and where the next page starts.
+pub(super) fn names<T>(
+    site: Site<'_>,
+    mut cursor: Cursor,
+    answer: impl FnOnce(Vec<Found>, &mut Totals) -> Result<T, Stop>,
+) -> Result<(T, Option<Cursor>), Stop> {
     let (mut paged, mut found) = (Paged::take(site, &[Area::Dirs], cursor)?, Vec::new());
     for _ in turns() {
         let Some((dir, mut names)) = paged.walk.names(site)? else { continue };
@@ -102,5 +115,6 @@ pub fn names(site: Site<'_>, mut cursor: Cursor) -> Result<(Vec<Found>, Option<C
         found.extend(paged.walk.look(site, dir, names)?);
     }
     let next = (!paged.walk.is_over()).then_some(cursor);
-    Ok((found, next.inspect(|next| paged.keep(site, *next))))
+    let answered = answer(found, &mut paged.totals)?;
+    Ok((answered, next.inspect(|next| paged.keep(site, *next))))
 }

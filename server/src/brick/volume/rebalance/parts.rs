@@ -88,7 +88,7 @@ pub async fn ask_files(
 }
 
 pub(super) fn files_page(site: Site<'_>, from: Cursor) -> Result<Reply, Stop> {
-    let (mut files, (found, next)) = (Vec::new(), pages::names(site, from)?);
+    let (mut files, (found, next)) = (Vec::new(), pages::names(site, from, |found, _| Ok(found))?);
     for found in found {
         let Some(attr) = found.attr.ok().filter(is_partial) else { continue };
         files.push((attr.gfid, site.with(|engine, _| Ok(path_of(engine.disk(), &found.place)))?));
