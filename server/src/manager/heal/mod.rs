@@ -5,7 +5,7 @@
 //! mod.rs      questions to bricks, here and on other nodes
 //! info.rs     what is left to be healed
 //! jobs.rs     compares that go on, and who asks for them
-//! compare.rs  one set: portions, then what is inside, then keys in the order of effects
+//! compare/    one set: portions, then what is inside, then keys in the order of effects
 //! names.rs    the names of a directory
 //! position.rs which bricks were compared how far, across interruptions
 //! session.rs  steps, within the budgets of the bricks

@@ -2,6 +2,8 @@
 //! effects. Only the last finds a difference; what comes before only says where to look. So nothing that is in flight is ever
 //! taken for one.
 
+mod data;
+
 use super::jobs::Job;
 use super::mend::{Mends, holders};
 use super::position::Coverage;
@@ -13,11 +15,10 @@ use crate::brick::set::replication::inspect::{Answer, Question};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::{DIFFERENCES_SHOWN, Difference, HealAction, MemberValue, SetCompare};
 use brickfs_common::heal::agreement::loses_nothing;
-use brickfs_common::heal::portion::{Digests, SPAN_PIECES, Suspect, compare_digests, compare_portions, share_done};
+use brickfs_common::heal::portion::{Suspect, compare_portions, share_done};
 use brickfs_common::heal::verdict::{Aspect, KeyState, find_differences};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use brickfs_common::membership::set::Standing;
-use brickfs_common::replicate::catch_up::PIECE_BYTES;
 use brickfs_common::replicate::key::{Key, TO_END};
 use brickfs_common::stripes::with_piece;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
@@ -30,8 +31,6 @@ use std::time::{Duration, Instant};
 /// How long a set may give no answers: longer than a change of its primary takes.
 const PATIENCE: Duration = Duration::from_secs(60);
 const RETRY_EVERY: Duration = Duration::from_millis(200);
-/// Pieces of data that are compared at once: each is read under the lock of its volume.
-const EXACT_PIECES: usize = 4;
 
 /// What all members in sync have of a key.
 pub(super) type States = Vec<(BrickId, KeyState)>;
@@ -52,10 +51,6 @@ fn states_of_all(answer: Answer, in_sync: &[BrickId]) -> Option<Vec<(BrickId, Ve
     let Answer::Exactly(Some(states)) = answer else { return None };
     let is_complete = in_sync.iter().all(|brick| states.iter().any(|(of, _)| of == brick));
     is_complete.then_some(states)
-}
-
-fn data_in(reply: Reply) -> Option<Digests<u64>> {
-    if let Reply::Data(digests) = reply { Some(digests) } else { None }
 }
 
 /// See the file's head.
@@ -403,71 +398,6 @@ impl Comparing {
             self.mend_if_different(&key, &states, listed)?;
         }
         self.look_into_names(suspect)
-    }
-
-    /// Compares the data of a file whose attributes agree. Stored checksums may say which spans have to be read.
-    fn look_into_spans(&mut self, gfid: Gfid) -> anyhow::Result<()> {
-        let first = if self.coverage.start.0 == gfid { self.coverage.start.1 } else { 0 };
-        if !self.trusts_checksums || !self.session.is_kept() {
-            return self.look_into_data(gfid, first..u64::MAX, None).map(drop);
-        }
-        let mut next = Some(first / SPAN_PIECES);
-        while let Some(from) = next {
-            self.reach((gfid, from * SPAN_PIECES));
-            let (spans, until) = compare_digests(&self.ask_in_sync(Ask::Spans(gfid, from), data_in)?.1);
-            for span in spans {
-                let differs = self.look_into_data(gfid, span * SPAN_PIECES..(span + 1) * SPAN_PIECES, None)?;
-                if differs && self.action == HealAction::Check {
-                    return Ok(());
-                }
-            }
-            next = until;
-        }
-        Ok(())
-    }
-
-    /// Compares pieces of a file on all bricks, or only `among` some. Returns whether they differ, after repairs by checksum.
-    fn look_into_data(&mut self, gfid: Gfid, range: Range<u64>, among: Option<&[BrickId]>) -> anyhow::Result<bool> {
-        let counts = |brick: &BrickId| among.is_none_or(|among| among.contains(brick));
-        let (mut from, mut differs) = (range.start, false);
-        loop {
-            self.reach((gfid, from));
-            let (bricks, lists) = self.ask_in_sync(Ask::Pieces(gfid, from..range.end), data_in)?;
-            let lists: Vec<_> =
-                bricks.iter().zip(lists).filter_map(|(brick, list)| counts(brick).then_some(list)).collect();
-            let (pieces, until) = compare_digests(&lists);
-            for pieces in pieces.chunks(EXACT_PIECES) {
-                let key = |piece: &u64| Key::Data { gfid, start: piece * PIECE_BYTES, end: (piece + 1) * PIECE_BYTES };
-                let keys: Vec<Key> = pieces.iter().map(key).collect();
-                for (key, mut states) in keys.iter().zip(self.compare_exactly(&keys)?) {
-                    states.retain(|(brick, _)| counts(brick));
-                    if self.differences(&states).is_empty() {
-                        continue;
-                    }
-                    // Only the first difference in a file is listed.
-                    let is_first = self.differing_file.replace(gfid) != Some(gfid);
-                    let listed = if is_first { self.list(key, &states)? } else { None };
-                    if self.action == HealAction::Check {
-                        return Ok(true);
-                    }
-                    // A copy that a second repair still finds damaged must not outvote a good one.
-                    if let Key::Data { start, .. } = key
-                        && self.repair(gfid, *start)?
-                        && self.repair(gfid, *start)?
-                    {
-                        self.note_unrepaired();
-                        differs = true;
-                        continue;
-                    }
-                    differs |= self.mend_if_different(key, &states, listed.unwrap_or_default())?;
-                    if among.is_none() && self.mends.are_many() {
-                        self.mend_all()?;
-                    }
-                }
-            }
-            let Some(until) = until.filter(|_| bricks.len() > 1) else { return Ok(differs) };
-            from = until;
-        }
     }
 
     /// What the members in sync have of each key, at one place of the order of effects.
