@@ -49,7 +49,11 @@ fn primary(pool: &Pool) -> anyhow::Result<usize> {
 #[test]
 fn a_dead_brick_is_replaced_without_reading_the_data_and_hidden_damage_does_not_spread() {
     case(MOUNT, |case| {
-        let mut pool = start(case, 3, "yes | head -c 8M > image; yes | head -c 72M > large")?;
+        let mut pool = start(
+            case,
+            3,
+            "yes | dd of=image bs=1M count=8 iflag=fullblock status=none; yes | dd of=large bs=1M count=72 iflag=fullblock status=none",
+        )?;
         let first = primary(&pool)?;
         let (backup, dead) = (pool.node_of(0, (first + 1) % 3), (first + 2) % 3);
         rot(&pool, first, MIB)?;
@@ -106,7 +110,7 @@ fn run_halfway<T>(pool: &Pool, args: &[&str], file: &str, start: impl FnOnce(Com
 #[test]
 fn an_interrupted_reset_does_not_skip_a_difference_that_was_found_meanwhile() {
     case(MOUNT, |case| {
-        let mut pool = start(case, 2, "yes | head -c 256M > image")?;
+        let mut pool = start(case, 2, "yes | dd of=image bs=1M count=256 iflag=fullblock status=none")?;
         let brick = &pool.bricks(0)[0];
         let (args, file) = (["reset-brick", VOLUME, brick, "--force"], "job-comparison-change-of-replicas");
         let mut reset = run_halfway(&pool, &args, file, |mut it| it.spawn())??;
@@ -118,7 +122,7 @@ fn an_interrupted_reset_does_not_skip_a_difference_that_was_found_meanwhile() {
         pool.wait_healthy()?;
         rot(&pool, 1, 9)?;
         ensure!(
-            pool.volume("heal", &["check"])?.code == Some(1) && pool.path(0, 1).join(".brickfs").join(file).exists()
+            pool.volume("heal", &["check"])?.code == Some(3) && pool.path(0, 1).join(".brickfs").join(file).exists()
         );
         pool.must_refuse("reset-brick", &[brick, "--force"], "differ in /image (data at 0)")
     });
@@ -127,7 +131,7 @@ fn an_interrupted_reset_does_not_skip_a_difference_that_was_found_meanwhile() {
 #[test]
 fn a_check_continues_within_a_file_after_its_node_is_killed_and_the_next_one_starts_anew() {
     case(MOUNT, |case| {
-        let mut pool = start(case, 2, "yes | head -c 256M > image")?;
+        let mut pool = start(case, 2, "yes | dd of=image bs=1M count=256 iflag=fullblock status=none")?;
         rot(&pool, 1, 255 * MIB)?;
         let check = run_halfway(&pool, &["heal", VOLUME, "check"], "job-comparison", |mut it| {
             std::thread::spawn(move || run(&mut it))
