@@ -48,7 +48,7 @@ pub fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
 }
 
 /// The primary's stream, unless it has ended.
-pub fn stream_of(engine: &mut SetEngine, heal: Heal) -> Option<&mut MemberStream> {
+pub(super) fn stream_of(engine: &mut SetEngine, heal: Heal) -> Option<&mut MemberStream> {
     engine.replica_mut()?.member.stream_to(heal.peer, heal.stream)
 }
 
