@@ -3,7 +3,7 @@
 //! The log itself is a file; this is what of it is looked at, built from it at a start and fed with each record. With
 //! it goes the change index, which is fed from the same records.
 //!
-//! A replica's mark stands still while it is healed, so its records pile up. The journal then drops the oldest, and
+//! A replica's mark does not advance while it is healed, so its records pile up. The journal then drops the oldest, and
 //! `summarize` reports their keys from the index. Heals and void effects have a limit of their own, because only their
 //! keys matter, while an effect may have to be rolled forward.
 

@@ -48,7 +48,7 @@ impl Replica {
         kept.extend(self.lost_at.map(|(lost_at, time)| record_at(time, lost_at, Note::LostPower(lost_at))));
         kept.extend([record(mark, self.overwrites.note_all()), record(turned, Note::Turned(turned)), barrier]);
         kept.push(record(mark, Note::Mark(mark)));
-        // The mark stands still during a heal, so only the journal's limit bounds these.
+        // The mark does not advance during a heal, so only the journal's limit bounds these.
         self.recent.retain(|position, _| journal.did(*position).is_some());
         for (position, keys, did) in journal.above(mark).filter(|(position, _, _)| *position <= turned) {
             let effect = self.recent.get(&position).and_then(|ordered| decode_payload(&ordered.payload).ok());

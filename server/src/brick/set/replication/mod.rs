@@ -9,7 +9,7 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `shard` | the traits through which replication reaches its owner |
+//! | `shard`, `surroundings` | the traits through which replication reaches its owner and its peers |
 //! | `engine`, `rules`, `replies` | the brick's role, the way of an effect, and when a reply may leave |
 //! | `driver`, `actions` | the inputs and the outputs of the state machine |
 //! | `durability`, `single`, `flush` | flushes and syncs |
@@ -60,6 +60,7 @@ pub mod rules;
 pub mod shard;
 mod single;
 pub mod status;
+mod surroundings;
 #[cfg(test)]
 mod tests;
 pub mod torn;
@@ -73,8 +74,7 @@ use crate::brick::store::notes::BrickNote;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
-use brickfs_common::membership::transition::SetChange;
+use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::base::Admission;
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::lost_removals::ObjectRequests;
@@ -96,6 +96,7 @@ use overwrites::{Overwrites, overwritten};
 use payload::{encode_payload, without_data};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+pub use surroundings::{MemberMessage, SetAsk, Surroundings};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use torn::Torn;
 use written::Written;
@@ -111,16 +112,6 @@ const REPLIES_WAIT_MS: u64 = 10_000;
 
 /// A flush that has not ended after this may never do so.
 const FLUSH_LONG_MS: u64 = 1_000;
-
-/// What is around a member: its clock, the other members, the manager.
-pub trait Surroundings: Send + Sync {
-    /// Milliseconds of a clock that only goes forward, and counts while the machine sleeps.
-    fn now_ms(&self) -> u64;
-    /// Sends a message to a member on another node. It may be lost.
-    fn send(&self, node: NodeId, to: BrickId, message: Message);
-    /// Asks the manager for a change of membership that was decided in this epoch.
-    fn ask(&self, epoch: u64, change: SetChange);
-}
 
 /// One replica of several: its state machine, and the work that is under way for it.
 pub struct Replica {
@@ -232,34 +223,6 @@ pub struct Found {
     pub note: BrickNote,
     /// The incarnation of the brick, and the number of the process.
     pub process: (u64, u64),
-}
-
-/// A change of membership that a member asks for.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct SetAsk {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The set.
-    pub set: SetId,
-    /// The epoch that it was decided in.
-    pub epoch: u64,
-    /// The change.
-    pub change: SetChange,
-}
-
-/// A message on its way to a member.
-#[derive(Debug)]
-pub struct MemberMessage {
-    /// The volume.
-    pub volume: VolumeId,
-    /// The set.
-    pub set: SetId,
-    /// Who sends it.
-    pub from: BrickId,
-    /// For whom it is.
-    pub to: BrickId,
-    /// The message.
-    pub message: Message,
 }
 
 /// `SetEngine::can_fail_over` for a set whose brick may not be open here.

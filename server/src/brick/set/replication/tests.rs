@@ -3,7 +3,9 @@
 use super::*;
 use crate::brick::records::effect::{Outcome, Step};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
+use brickfs_common::ids::NodeId;
 use brickfs_common::membership::lease::{LEASE_MS, Lease};
+use brickfs_common::membership::transition::SetChange;
 use brickfs_common::replicate::base::Options;
 use brickfs_common::replicate::journal::Journal;
 use brickfs_common::replicate::member::Start;
