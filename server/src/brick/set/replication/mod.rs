@@ -19,7 +19,7 @@
 //! | `repair` | replaces data that fails its checksum |
 //! | `conflicts` | effects that meet an edit which was made directly on a brick |
 //! | `journal`, `kept`, `index`, `overwrites` | what a replica knows after a restart |
-//! | `write_ahead`, `trail` | what is in doubt after a power loss |
+//! | `trail` | what is in doubt after a power loss |
 
 mod actions;
 pub mod capacity;
@@ -65,7 +65,6 @@ mod surroundings;
 mod tests;
 pub mod torn;
 pub mod trail;
-mod write_ahead;
 mod written;
 
 use crate::brick::records::effect::Effect;
