@@ -55,7 +55,7 @@ fn operate(case: &Case, pool: &mut Pool, crew: &Crew, mounts: &[Mount]) -> anyho
 }
 
 #[test]
-fn real_programs_see_no_error_while_the_volume_is_resized_and_nodes_are_killed() {
+fn soak_real_programs_see_no_error_while_the_volume_is_resized_and_nodes_are_killed() {
     case(&[CUTS, NEEDS].concat(), |case| {
         let dir = case.in_memory()?;
         let net = Net::make(&dir, NODES + 3)?;
