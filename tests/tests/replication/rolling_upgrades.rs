@@ -241,7 +241,7 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
         let volume = under_load(case, Build::First, &[], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
             wait_for_versions(&volume.nodes, [4, 1, 1], FIRST_CLUSTER_VERSION)?;
-            ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 3));
+            ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 4));
             eventually_ok("the status names the older nodes", PATIENCE, || {
                 let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
                 ensure!(text.contains(" 1-4") && text.contains("4 is not yet available on node-2, node-3\n"), "{text}");
@@ -250,7 +250,7 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
 
             load.restart_as(volume, 2, Build::Current)?;
             wait_for_versions(&volume.nodes, [4, 4, 1], FIRST_CLUSTER_VERSION)?;
-            ensure!(has_negotiated(&volume.nodes, 1, 3));
+            ensure!(has_negotiated(&volume.nodes, 1, 4));
             let refusal = create_striped_volume(volume)?.refused(1)?;
             ensure!(refusal.contains("cluster version"), "{refusal}");
 
