@@ -23,7 +23,8 @@ class Disk:
         """Empty the caches. A power loss also drops what was not flushed."""
         if loses_power:
             sh(f"xfs_io -x -c shutdown {self.path}")
-        sh(f"umount {self.path} && mount {self.device} {self.path}")
+        eventually(f"umount {self.path}")
+        sh(f"mount {self.device} {self.path}")
 
     def read_mib(self) -> float:
         return int(Path(f"/sys/block/{Path(self.device).name}/stat").read_text().split()[2]) / 2048

@@ -8,6 +8,7 @@ end. With --gluster, it also measures how long GlusterFS takes to fill a new bri
 
 import argparse
 import contextlib
+import ctypes
 import json
 import os
 import random
@@ -26,6 +27,7 @@ from harness import eventually, plain_path, sh
 from over_network import MOUNT, Lab, brickfs, gluster, ip, namespace, network, start_brickd
 
 MIB = 1 << 20
+CLONE_FILES = 0x400
 BLOCK = random.Random(0).randbytes(MIB)
 COLUMNS = ["total s", "pause s", "errors", "sent MiB", "read MiB", "RSS MiB", "dropped"]
 
@@ -66,6 +68,9 @@ class Writer(threading.Thread):
         self.start()
 
     def run(self) -> None:
+        # A command that inherited the open file would wait to close it for as long as the volume is down.
+        ctypes.CDLL(None).unshare(CLONE_FILES)
+        os.closerange(3, 1024)
         while not self.stop.wait(0.1):
             start = time.monotonic()
             while not self.write():
@@ -154,7 +159,7 @@ class Run:
         for server in servers:
             os.kill(self.pid(server), signal.SIGKILL if loses_power else signal.SIGTERM)
         for server in servers:
-            eventually(f'test -z "$(ip netns pids {namespace(server)})" && ! fuser -sm {self.disks[server].path}', 300)
+            eventually(f'test -z "$(ip netns pids {namespace(server)})"', 300)
             self.disks[server].remount(loses_power)
             self.in_sync.discard(self.brick(server))
             self.sent[server] = 0
