@@ -117,7 +117,7 @@ fn recover_alone(store: &mut PosixStore, set: &SetMap, mut log: Vec<Effect>) -> 
 /// Finishes the last effect of a member. Returns the records that count.
 fn recover_member(store: &mut PosixStore, log: Vec<Effect>) -> Vec<Effect> {
     let mut reading = LogReading::of(log);
-    find_ending(store, &mut reading);
+    find_ending(store, &mut reading, true);
     reading.results().iter().chain(reading.effects().map(|(effect, _)| effect)).cloned().collect()
 }
 

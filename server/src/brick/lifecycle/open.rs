@@ -283,8 +283,9 @@ pub(super) struct Ending {
     cut_write: Option<(Gfid, u64, u32)>,
 }
 
-/// Finds that out, and finishes the last effect where that can be done.
-pub(super) fn find_ending(store: &mut dyn WritableStore, reading: &mut LogReading) -> Ending {
+/// Finds that out, and finishes the last effect where that can be done. A brick that `is_alone` keeps its unreadable blocks.
+pub(super) fn find_ending(store: &mut dyn WritableStore, reading: &mut LogReading, is_alone: bool) -> Ending {
+    let _last_copy = is_alone.then(|| store.checksums().as_last_copy());
     let (mut notes, mut cut_write) = (Vec::new(), None);
     if store.lost_power() {
         // Each time: what was written over is in doubt anew.
@@ -351,7 +352,8 @@ fn open_member(
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
     let has_no_name = store.has_shown_names() == Ok(false);
-    let Ending { notes, cut_write } = find_ending(&mut *store, &mut reading);
+    let is_alone = set.successors(member.brick).next().is_none();
+    let Ending { notes, cut_write } = find_ending(&mut *store, &mut reading, is_alone);
     let torn = Torn::open(&dot_dir).with_context(|| format!("cannot read the directory {}", dot_dir.display()))?;
     let may_lead = set.in_sync.contains(&member.brick) && !torn.is_torn();
     roll_back_lost_commits(&mut *store, set.id, may_lead).map_err(open_error)?;

@@ -2,7 +2,7 @@
 
 use super::support::*;
 use crate::brick::set::replication::ordered_query;
-use crate::brick::sim::disk::content::Corruption::FlippedByte;
+use crate::brick::sim::disk::content::Corruption::{BadSector, FlippedByte};
 use crate::brick::store::checksums::Checkpoint;
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Message, ToPrimary};
@@ -109,4 +109,32 @@ fn a_rebuild_is_a_job_that_reports_a_lasting_failure_and_then_ends() {
         stage.sleep(10_000);
         assert_eq!((jobs.list().len(), stage.checksums_on(0, 0).status().covered_bytes), (0, GOOD.len() as u64));
     });
+}
+
+#[test]
+fn a_redo_keeps_the_last_copy_of_an_unreadable_block() {
+    for replicas in [1, 2] {
+        let calls = each_in_turn(|calls| {
+            play_unchecked(volume(1, replicas), |stage| {
+                let file = stage.create((ROOT, "f"));
+                (1..replicas).for_each(|node| stage.kill(node));
+                stage.run(write(file, 0, &GOOD));
+                stage.sync_node(0);
+                stage.checksums_on(0, 0).keep_up(Duration::from_secs(1), Checkpoint::Complete, Box::new(|| Ok(())));
+                stage.crash_after(0, calls);
+                let truncates = stage.start(truncate(file, 50));
+                if stage.is_up(0) {
+                    return false;
+                }
+                stage.cluster.nodes[0].disks.lock().corrupt(file.home, file.gfid, 5, BadSector);
+                stage.restart(0);
+                let (error, stored) = (stage.errno(&truncates), stage.stored_data(0, 0, file));
+                assert!(stored.starts_with(&GOOD[..50]), "{replicas} replicas: {stored:?}");
+                assert!(error.is_some() || stored.len() == 50, "{replicas} replicas: a false success");
+                assert_eq!(stage.find((ROOT, "f")), Ok(file));
+                true
+            })
+        });
+        assert!(calls > 1);
+    }
 }

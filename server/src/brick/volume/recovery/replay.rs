@@ -135,12 +135,17 @@ fn redo_last(store: &mut dyn WritableStore, effects: &mut Vec<Effect>, lost_powe
     let Some(cut) = find_cut(store, effects) else { return };
     let mut lost: Vec<Effect> = effects.extract_if(.., |effect| effect.position > cut.position).collect();
     let is_out_of_turn = lost_power && (has_moved(store, &cut) || would_lose_name(store, effects, &cut));
+    let _last_copy = store.checksums().as_last_copy();
     let redone = if is_out_of_turn { Ok(false) } else { store.redo(&cut) };
     match redone {
         Ok(true) => {}
         Ok(false) => lost.extend(effects.extract_if(.., |effect| effect.position == cut.position)),
         // What it stands on is not there either; or it is refused now as it would have been then, which nobody has heard.
-        Err(error) if lost_power || (!error.is_of_disk() && is_unnamed(store, &cut)) => {
+        Err(error)
+            if lost_power
+                || meets_bad_block(store, &cut, error)
+                || (!error.is_of_disk() && is_unnamed(store, &cut)) =>
+        {
             tracing::info!("the effect {:?} is lost: {error}", cut.position);
             lost.extend(effects.extract_if(.., |effect| effect.position == cut.position));
         }
@@ -152,6 +157,13 @@ fn redo_last(store: &mut dyn WritableStore, effects: &mut Vec<Effect>, lost_powe
         }
     }
     write_off(store, effects, lost);
+}
+
+/// Whether a change of data has failed at an unreadable block, which the ledger has then reported.
+fn meets_bad_block(store: &dyn BrickStore, effect: &Effect, error: Errno) -> bool {
+    let changes_data =
+        |step: &Step| matches!(step, Step::Write { .. } | Step::Fallocate { .. } | Step::SetAttr { size: Some(_), .. });
+    error == Errno::EIO && effect.steps.iter().any(changes_data) && store.checksums().unreadable_pieces() > 0
 }
 
 /// Whether an effect was to give an object a name that it does not bear.
