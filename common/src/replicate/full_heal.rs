@@ -85,6 +85,8 @@ pub struct Page {
 pub struct Checkpoint {
     /// The primary's acked mark.
     pub position: Position,
+    /// The primary's last acked effect or barrier. Unlike the mark, it is in the log after any crash of the process.
+    pub logged: Position,
     /// Nothing is known from here on.
     pub frontier: Cursor,
     /// What remains to be healed before it.
@@ -237,10 +239,21 @@ impl FullHeal {
     }
 
     /// The progress so far. `None` if too many keys are dirty.
-    pub fn checkpoint(&self, position: Position, dirty: impl Iterator<Item = Key>) -> Option<Checkpoint> {
+    pub fn checkpoint(
+        &self,
+        position: Position,
+        logged: Position,
+        dirty: impl Iterator<Item = Key>,
+    ) -> Option<Checkpoint> {
         let frontier = self.frontier().clone();
         let dirty: Vec<Key> = dirty.filter(|key| Cursor::of(key) < frontier).take(self.limits.keys + 1).collect();
-        (dirty.len() <= self.limits.keys).then_some(Checkpoint { position, frontier, dirty, passed: self.passed })
+        (dirty.len() <= self.limits.keys).then_some(Checkpoint {
+            position,
+            logged,
+            frontier,
+            dirty,
+            passed: self.passed,
+        })
     }
 
     /// The keys that the frontier has passed, also in earlier streams.

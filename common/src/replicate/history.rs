@@ -97,6 +97,11 @@ impl History {
         })
     }
 
+    /// Whether this replica had not reached a position when it lost contact with a peer.
+    pub(super) fn ended_before(&self, peer: BrickId, position: Position) -> bool {
+        matches!(self.bound(peer), Some(Bound::LogEnd(end) | Bound::Barrier(end)) if end < position)
+    }
+
     /// This primary has accepted a peer's report.
     pub(super) fn meet(&mut self, peer: BrickId, map: &SetMap) {
         if !self.has_met(peer) {

@@ -217,6 +217,11 @@ impl Journal {
         self.flushed
     }
 
+    /// The last acked effect or barrier. The mark also rises without either.
+    pub(super) fn last_logged(&self) -> Position {
+        self.last_acked.max(self.flushed)
+    }
+
     /// Whether a loss of power has taken what nobody has made good since.
     pub fn lost_power(&self) -> bool {
         self.lost_power

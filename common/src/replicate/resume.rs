@@ -6,7 +6,8 @@
 use super::base::Base;
 use super::full_heal::{Checkpoint, Cursor, FullHeal, Side};
 use super::key::Key;
-use super::message::{Action, Message, Report, ToMember};
+use super::message::{Action, Message, Report, Stream, ToMember};
+use super::position::Position;
 use super::stream::MemberStream;
 use crate::ids::BrickId;
 
@@ -24,15 +25,36 @@ pub(super) fn advance(base: &mut Base, brick: BrickId, stream: &mut MemberStream
     let is_settled = !base.journal.lost_power() && !base.has_failed && base.acked_to >= full.floor();
     if is_settled && !base.map.in_sync.contains(&brick) && full.is_checkpoint_due(now_ms) {
         let unanswered = stream.owed.values().flat_map(|owed| owed.effect.keys.iter().cloned());
-        if let Some(checkpoint) = full.checkpoint(base.acked_to, dirty.iter().chain(unanswered)) {
+        if let Some(checkpoint) =
+            full.checkpoint(base.acked_to, base.journal.last_logged(), dirty.iter().chain(unanswered))
+        {
             base.send(brick, Message::ToMember(stream.id, ToMember::Checkpoint(Box::new(checkpoint))));
         }
     }
 }
 
+/// The checkpoint that replaces one which must not be used.
+fn revoked() -> Checkpoint {
+    let position = Position::default();
+    Checkpoint { position, logged: position, frontier: Cursor::START, dirty: Vec::new(), passed: (0, 0) }
+}
+
+/// On the primary: revokes a checkpoint that covers changes which this brick has lost, as by a restore from a snapshot. No
+/// index has those. If true, the report must be ignored and asked for again: accepting it would erase the evidence.
+pub(super) fn revoke_if_ahead(base: &mut Base, brick: BrickId, stream: Stream, report: &Report) -> bool {
+    let is_ahead = !base.map.in_sync.contains(&brick)
+        && report.checkpoint.as_ref().is_some_and(|it| base.history.ended_before(brick, it.logged));
+    if is_ahead {
+        let stream = Stream { member: report.run, ..stream };
+        base.send(brick, Message::ToMember(stream, ToMember::Checkpoint(Box::new(revoked()))));
+    }
+    is_ahead
+}
+
 /// On the replica: keeps a checkpoint. It needs no flush, because none is used after a power loss.
 pub(super) fn keep(base: &mut Base, checkpoint: Box<Checkpoint>) {
-    if !base.is_in_sync() && base.checkpoint.as_ref().is_none_or(|former| former.position <= checkpoint.position) {
+    let is_newer = base.checkpoint.as_ref().is_none_or(|former| former.position <= checkpoint.position);
+    if !base.is_in_sync() && (is_newer || *checkpoint == revoked()) {
         base.out.push(Action::SaveCheckpoint(checkpoint.clone()));
         base.checkpoint = Some(checkpoint);
     }
@@ -40,7 +62,7 @@ pub(super) fn keep(base: &mut Base, checkpoint: Box<Checkpoint>) {
 
 /// On the replica: its checkpoint, with all that it has logged since.
 pub(super) fn to_report(base: &Base) -> Option<Box<Checkpoint>> {
-    let mut checkpoint = base.checkpoint.clone()?;
+    let mut checkpoint = base.checkpoint.clone().filter(|it| **it != revoked())?;
     let logged = base.journal.index.since(checkpoint.position)?;
     let (frontier, max) = (checkpoint.frontier.clone(), 2 * super::full_heal::Limits::REAL.keys);
     checkpoint.dirty.extend(logged.filter(|key| Cursor::of(key) < frontier).take(max));

@@ -234,6 +234,9 @@ impl Member {
             if is_behind(&self.base, from, report) {
                 return self.base.send(from, Message::Diverged(stream));
             }
+            if super::resume::revoke_if_ahead(&mut self.base, from, stream, report) {
+                return;
+            }
             self.base.history.meet(from, &self.base.map);
         }
         match message {

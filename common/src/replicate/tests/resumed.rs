@@ -16,7 +16,8 @@ fn a_resumed_heal_does_not_apply_an_effect_that_its_checkpoint_covers() {
     set.hangs = Some(A);
     let position = set.member(P).next_position();
     set.write(1, 1);
-    let checkpoint = Checkpoint { position, frontier: Cursor::End, dirty: Vec::new(), passed: (1, 1) };
+    let checkpoint =
+        Checkpoint { position, logged: position, frontier: Cursor::End, dirty: Vec::new(), passed: (1, 1) };
     set.member(B).restore_checkpoint(Some(Box::new(checkpoint)));
     set.change(SetChange::StartCatchUp { brick: B, incarnation: 1 });
     set.pass(1_000);

@@ -140,6 +140,32 @@ fn an_interrupted_refill_continues_where_it_was() {
     }
 }
 
+#[test] // R7
+fn a_refill_starts_again_if_its_source_is_restored_from_a_snapshot() {
+    play_unchecked(volume(1, 2), |stage| {
+        let (files, disks) = (create_files(stage, 60), &stage.cluster.nodes[0].disks);
+        age(stage);
+        let begin = stage.hold(to_backup!(Begin));
+        reset_brick(stage, 1);
+        stage.settle();
+        stage.kill(0);
+        let restore = disks.lock().snapshot();
+        stage.restart(0);
+        files.iter().for_each(|(_, file)| _ = stage.run(write(*file, 0, b"newer")));
+        let seen = watch(stage);
+        stage.cluster.rules.end(begin, false);
+        stage.until(|| seen.lock().is_ok_and(|seen| seen.objects >= 40 && seen.checkpoints >= 2));
+        stage.kill(0);
+        assert_eq!(stage.in_sync(0), [0]);
+        restore(&mut disks.lock());
+        stage.boot(0);
+        until_healed(stage);
+        for (_, file) in files {
+            assert_eq!(stage.stored_data(1, 0, file), stage.stored_data(0, 0, file));
+        }
+    });
+}
+
 fn heal_job(stage: &Stage) -> Option<JobStatus> {
     let jobs = stage.process(0).server()?.volume.lock().brick(SetId(0))?.jobs().list();
     jobs.into_iter().find(|job| job.kind == JobKind::Heal)
