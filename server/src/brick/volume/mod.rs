@@ -8,7 +8,7 @@
 //! request to the functions in `namespace`, `data`, `sessions` and `stripes`. `lifecycle::upkeep` starts the background
 //! work in `replication` and `recovery`, and `rebalance` moves objects between sets.
 
-mod checkpoints;
+pub(in crate::brick) mod checkpoints;
 pub mod data;
 pub mod namespace;
 mod options;

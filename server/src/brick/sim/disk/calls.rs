@@ -234,7 +234,9 @@ impl Descriptor {
     }
 
     pub fn getxattrat(&self, entry: &[u8], name: &str, value: &mut [u8]) -> Result<usize> {
-        self.at(entry)?.fgetxattr(name, value)
+        let found = self.at(entry)?;
+        let error = self.disks.lock().inodes[found.inode].lookup_error;
+        error.map_or_else(|| found.fgetxattr(name, value), Err)
     }
 
     pub fn fsetxattr(&self, name: impl Arg, value: &[u8]) -> Result<()> {

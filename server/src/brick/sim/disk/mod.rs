@@ -198,6 +198,12 @@ impl Disks {
         self.inodes[number].open_error = error.map(|error| rustix::io::Errno::from_raw_os_error(error.0));
     }
 
+    /// The same for reading its record by name.
+    pub fn fail_lookups(&mut self, set: SetId, gfid: Gfid, error: Option<Errno>) {
+        let number = self.fs(set).inodes[&gfid].number;
+        self.inodes[number].lookup_error = error.map(|error| rustix::io::Errno::from_raw_os_error(error.0));
+    }
+
     /// Mounts an empty directory of a device at the path of a set's brick.
     pub fn mount(&mut self, set: SetId, device: u64) {
         let root = self.add_root(device);

@@ -43,6 +43,8 @@ pub struct Inode {
     pub log: Option<Number>,
     /// The error with which every attempt to open it fails.
     pub open_error: Option<Errno>,
+    /// The same for reading its extended attributes by name.
+    pub lookup_error: Option<Errno>,
 }
 
 impl Inode {

@@ -7,6 +7,7 @@ use crate::brick::volume::quotas::calls::{Call, Reply};
 use crate::brick::volume::stripes::pieces::Action;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::fop::{Making, RenameFlags, WriteFlags};
+use brickfs_common::jobs::JobKind;
 use brickfs_common::quota::{Limits, QuotaAction};
 
 const MIB: u64 = 1 << 20;
@@ -368,4 +369,24 @@ fn a_replica_that_has_only_missed_changes_is_not_counted_again() {
         })
     });
     assert!(large < small + 45, "{small} and {large} directory entries");
+}
+
+#[test]
+fn a_recovery_scan_that_waits_for_the_tagging_is_not_failing() {
+    play(volume(2, 1), |stage| {
+        let top = stage.mkdir(stage.name(ROOT, 1));
+        stage.create(stage.name(top, 1));
+        let visit = stage.hold(peer!(Quota(call) if matches!(**call, Call::TagEntries { .. })));
+        begin_quota(stage, 1, top, Some(MIB), None);
+        stage.until_caught(visit);
+        stage.scan(1);
+        stage.sleep(90_000);
+        let volume = stage.process(1).server().unwrap().volume;
+        let jobs = volume.lock().brick(SetId(1)).unwrap().jobs().clone();
+        let scan = || jobs.list().into_iter().find(|job| job.kind == JobKind::RecoveryScan);
+        assert_eq!(scan().map(|job| job.failing), Some(false));
+        stage.release(visit);
+        stage.run_flushes(true);
+        stage.until(|| scan().is_none());
+    });
 }

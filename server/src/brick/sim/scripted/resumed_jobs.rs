@@ -5,7 +5,10 @@ use super::leases::{is_cached, lease, mount, stat};
 use super::support::*;
 use crate::brick::records::set_xattrs::{RESIZE_XATTR, SCAN_XATTR};
 use crate::brick::sim::manager;
+use crate::brick::volume::checkpoints::Checkpoints;
+use crate::brick::volume::rebalance::Site;
 use crate::brick::volume::rebalance::calls::{Call, Cursor, Reply};
+use crate::brick::volume::recovery::scan_pass::SetScan;
 use brickfs_common::jobs::{JobKind, JobStatus};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -130,6 +133,40 @@ fn a_blocked_sweep_shows_its_cause_and_mounts_keep_caching() {
         }
         stage.discard(claims);
         stage.until_resized();
+    });
+}
+
+/// Sweeps while node 0 cannot read the first name that moves. `meanwhile` gets the number of names that move.
+fn sweep_with_unreadable_name(replicas: usize, error: Errno, meanwhile: fn(&Stage, usize)) {
+    play(scenario(2, replicas), |stage| {
+        let names = create_files(stage, 80);
+        let files = Vec::from_iter(names.iter().map(|entry| (*entry, stage.find(*entry).unwrap())));
+        let moved = begin_addition(stage, names);
+        let (entry, file) = files.into_iter().filter(|it| moved.contains(&it.0)).min_by_key(|it| it.0.1).unwrap();
+        let disks = &stage.cluster.nodes[0].disks;
+        disks.lock().fail_lookups(file.home, file.gfid, Some(error));
+        meanwhile(stage, moved.len());
+        disks.lock().fail_lookups(file.home, file.gfid, None);
+        stage.until_resized();
+        assert_eq!(stage.find(entry), Ok(file));
+    });
+}
+
+#[test]
+fn a_sweep_reads_a_name_again_after_a_passing_error() {
+    sweep_with_unreadable_name(1, Errno::ENOMEM, |stage, _| {
+        stage.until(|| job(stage, JobKind::Sweep).is_some());
+        stage.sleep(5_000);
+    });
+}
+
+#[test]
+fn the_next_primary_sweeps_a_name_that_was_damaged_on_the_former_one() {
+    sweep_with_unreadable_name(2, Errno::EIO, |stage, moved| {
+        let last = hold_after(stage, moved - 3, peer!(Reclaim { .. }));
+        stage.until_caught(last);
+        FAILOVER.1(stage);
+        stage.discard(last);
     });
 }
 
@@ -281,6 +318,26 @@ fn an_interrupted_scan_repeats_only_its_last_names() {
     let looks = [RESTART, FAILOVER, PARTITION].map(|fault| [20, 80].map(|size| looks_after(fault, size)));
     eprintln!("names checked after each fault: {looks:?}");
     assert!(looks.as_flattened().iter().all(|count| (1..=REPEATED_MAX + 4).contains(count)));
+}
+
+#[test]
+fn a_scan_that_resumes_right_after_a_repair_knows_that_it_needs_another_pass() {
+    play_unchecked(volume(1, 1), |stage| {
+        let dir = stage.mkdir(stage.name(ROOT, 0));
+        let (volume, now) = (stage.process(0).server().unwrap().volume, stage.cluster.clock.now());
+        let wrong = vec![Step::TouchDir { gfid: dir.gfid.0, subdirs: Some(3) }];
+        volume.lock().set(SetId(0)).unwrap().commit(None, now, wrong, Default::default()).unwrap();
+        let life = volume.lock().set(SetId(0)).unwrap().life();
+        let site = Site { volume: &volume, set: SetId(0) };
+        let resume = || SetScan::resume(site, life, Some(Checkpoints::new(SCAN_XATTR, &stage.map(), &0u64)));
+        let mut scan = resume();
+        scan.begin_next_pass();
+        while !scan.has_repaired() {
+            assert!(scan.has_work());
+            stage.block_on(scan.turn()).unwrap();
+        }
+        assert!(resume().has_repaired());
+    });
 }
 
 #[test]
