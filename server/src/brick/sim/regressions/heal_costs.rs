@@ -3,6 +3,7 @@
 use super::*;
 use brickfs_common::cluster::command::{ChangeSet, Command, SetAt};
 use brickfs_common::jobs::{JobKind, JobStatus};
+use brickfs_common::replicate::full_heal::{Checkpoint, Cursor};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::replicate::message::{Offer, ToPrimary};
 use std::sync::{Arc, Mutex};
@@ -163,6 +164,24 @@ fn a_refill_starts_again_if_its_source_is_restored_from_a_snapshot() {
         for (_, file) in files {
             assert_eq!(stage.stored_data(1, 0, file), stage.stored_data(0, 0, file));
         }
+    });
+}
+
+#[test]
+fn a_replica_that_starts_in_sync_deletes_a_leftover_checkpoint() {
+    play(volume(1, 2), |stage| {
+        let job = || {
+            let volume = stage.process(1).server().unwrap().volume;
+            let job = volume.lock().brick(SetId(0)).unwrap().jobs().start(JobKind::Heal);
+            job.finish();
+            job
+        };
+        let (incarnation, position) = (stage.map().sets[0].members[1].incarnation, Default::default());
+        let left = Checkpoint { position, logged: position, frontier: Cursor::End, dirty: Vec::new(), passed: (1, 1) };
+        job().save(incarnation, &left);
+        assert_eq!(job().load::<Checkpoint>(incarnation), Some(left));
+        stage.restart(1);
+        assert_eq!(job().load::<Checkpoint>(incarnation), None);
     });
 }
 
