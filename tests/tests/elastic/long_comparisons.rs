@@ -147,3 +147,26 @@ fn a_check_continues_within_a_file_after_its_node_is_killed_and_the_next_one_sta
         Ok(())
     });
 }
+
+#[test]
+fn a_check_does_not_call_a_replica_identical_that_was_dropped_meanwhile() {
+    case(MOUNT, |case| {
+        let mut pool = start(case, 2, "yes | dd of=image bs=1M count=256 iflag=fullblock status=none")?;
+        rot(&pool, 1, 255 * MIB)?;
+        let mount = pool.mount("writer")?;
+        let check = run_halfway(&pool, &["heal", VOLUME, "check"], "job-comparison", |mut it| {
+            std::thread::spawn(move || run(&mut it))
+        })?;
+        pool.nodes.kill(2)?;
+        // This returns once the set has dropped the replica.
+        run_in(mount.path(), "mkdir meanwhile")?;
+        mount.unmount()?;
+        pool.volume("set", &["job-budget", "100%"])?.ok()?;
+        // A check that goes on without the replica ends in this time. One that waits for it is right too.
+        eventually("the check ends", std::time::Duration::from_secs(3), || check.is_finished()).ok();
+        pool.nodes.start(2)?;
+        let ran = check.join().ok().context("the check panicked")??;
+        ensure!(ran.code == Some(3), "{ran:?}");
+        Ok(())
+    });
+}
