@@ -49,7 +49,8 @@ impl Replies {
     ) -> Vec<ReplyId> {
         let mut ready = Vec::new();
         self.held.retain(|reply, waits| {
-            waits.on.retain(|position| !is_acked(*position));
+            // Each event comes here, and each reply can wait for the whole window. The newest effect is usually acked last.
+            while waits.on.pop_if(|position| is_acked(*position)).is_some() {}
             let is_ready = waits.on.is_empty()
                 && (is_equal || !waits.until_equal)
                 && waits.flush.is_none_or(|number| number <= flushed)
@@ -133,6 +134,23 @@ impl Replies {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_waiting_reply_costs_the_same_for_any_number_of_effects() {
+        for effects in [10, 1_000] {
+            let (mut replies, checks) = (Replies::default(), std::cell::Cell::new(0));
+            replies.hold(
+                1,
+                Waits { on: (0..effects).map(|seq| Position { epoch: 1, seq }).collect(), ..Waits::default() },
+            );
+            let is_acked = |_| {
+                checks.set(checks.get() + 1);
+                false
+            };
+            assert!(replies.take_ready(is_acked, |_| true, true, (0, 0)).is_empty());
+            assert_eq!(checks.get(), 1);
+        }
+    }
 
     #[test] // PROTOCOL 4
     fn a_reply_goes_when_all_that_it_was_decided_on_is_acked() {
