@@ -157,7 +157,7 @@ impl MountRecord {
         let path = unseen_file(&self.path);
         let noted =
             if is_unseen { File::create(&path).and_then(|file| file.sync_all()) } else { fs::remove_file(&path) };
-        if let Err(error) = noted {
+        if let Some(error) = noted.err().filter(|error| is_unseen || error.kind() != ErrorKind::NotFound) {
             tracing::warn!(brick = %self.path.display(), is_unseen, "cannot record this, so a restart will not know of it: {error}");
         }
     }
@@ -199,6 +199,16 @@ pub(super) mod tests {
     pub fn open(brick: &Path) -> PosixStore {
         let (log, _) = EffectLog::open(&brick.join(DOT_DIR).join("log")).unwrap();
         PosixStore::open(brick, SetId(0), log, Default::default()).unwrap()
+    }
+
+    #[test]
+    fn ending_a_recovery_scan_twice_logs_no_warning() {
+        let brick = scratch("scan-ended");
+        let (mut store, log) = (open(&brick), brick.join("warnings"));
+        let subscriber = tracing_subscriber::fmt().with_writer(std::fs::File::create(&log).unwrap()).finish();
+        tracing::subscriber::with_default(subscriber, || [true, false, false].map(|it| store.note_unseen(it)));
+        assert_eq!(std::fs::read_to_string(log).unwrap(), "");
+        std::fs::remove_dir_all(&brick).unwrap();
     }
 
     #[test]
