@@ -21,6 +21,9 @@ pub const REGION_BYTES: u64 = if cfg!(test) { 512 } else { 1 << 20 };
 const DOUBLINGS_MAX: u32 = 40;
 /// The time in each generation (5 s) for commits that larger regions would have avoided.
 const BUDGET_MS: u64 = if cfg!(test) { 10 } else { 100 };
+/// So many such commits do not count after a pause. On a slow disk, a few scattered writes would otherwise cover a whole image.
+pub const BURST_COMMITS: u64 = if cfg!(test) { 3 } else { 32 };
+const PAUSE_MS: u64 = 10_000;
 /// A commit counts as at least this long, because it also delays other work on the disk.
 const COMMIT_MIN_MS: u64 = 2;
 /// Beyond so many open regions, a renewal no longer splits one.
@@ -62,6 +65,8 @@ pub struct Regions {
     /// When such a commit began.
     avoidable_since_ms: Option<u64>,
     spent_ms: u64,
+    /// The number of such commits since the last pause, and the end of the last one.
+    burst: (u64, u64),
 }
 
 impl Regions {
@@ -131,7 +136,12 @@ impl Regions {
 
     pub fn end_commit(&mut self, now_ms: u64) {
         if let Some(since_ms) = self.avoidable_since_ms.take() {
-            self.spent_ms += now_ms.saturating_sub(since_ms).max(COMMIT_MIN_MS);
+            let (commits, last_ms) = self.burst;
+            let commits = if since_ms >= last_ms + PAUSE_MS { 1 } else { commits + 1 };
+            self.burst = (commits, now_ms);
+            if commits > BURST_COMMITS {
+                self.spent_ms += now_ms.saturating_sub(since_ms).max(COMMIT_MIN_MS);
+            }
         }
         self.make_room();
         [&mut self.current, &mut self.previous].into_iter().for_each(|it| it.open.append(&mut it.committing));

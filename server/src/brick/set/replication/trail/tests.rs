@@ -1,6 +1,6 @@
 //! The life of the trail's records, and the number of commits that overwrites need.
 
-use super::regions::REGION_BYTES;
+use super::regions::{BURST_COMMITS, REGION_BYTES};
 use super::*;
 use crate::brick::sim::disk::{SharedDisks, brick_path};
 use crate::brick::store::fs;
@@ -104,7 +104,7 @@ fn overwrites_need_few_commits_at_any_size() {
         for generation in 0..20 {
             let random = |nth: u64| xxhash_rust::xxh3::xxh3_64(&(generation << 32 | nth).to_le_bytes()) % regions;
             let commits = overwrite(&mut trail, (0..500).map(random));
-            assert!(commits <= 20, "{commits} commits in generation {generation}");
+            assert!(commits <= 23, "{commits} commits in generation {generation}");
             barriers(&mut trail, 1, true);
         }
     }
@@ -130,4 +130,19 @@ fn a_file_is_young_only_while_its_creation_is_recorded() {
         assert_eq!(trail.cover_young(FILE, &(0..1)), is_young);
         barriers(&mut trail, 1, true);
     }
+}
+
+#[test]
+fn a_short_burst_of_scattered_writes_keeps_small_regions_on_a_slow_disk() {
+    let mut regions = Regions::default();
+    let mut write_at = |now_ms: u64| {
+        let region = regions.ask(FILE, &(now_ms << 20..(now_ms << 20) + 1)).unwrap();
+        regions.begin_commit(now_ms);
+        regions.end_commit(now_ms + 100);
+        region.end - region.start
+    };
+    for start_ms in [0, 60_000, 120_000] {
+        (0..BURST_COMMITS).for_each(|write| assert_eq!(write_at(start_ms + 100 * write), REGION_BYTES));
+    }
+    assert_eq!([121_000, 121_100].map(write_at), [REGION_BYTES, 2 * REGION_BYTES]);
 }
