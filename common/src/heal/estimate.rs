@@ -1,5 +1,6 @@
 //! How far a heal has come and how long it still takes: by the steps that it consists of.
 
+use crate::ids::Gfid;
 use crate::replicate::catch_up::PIECE_BYTES;
 use crate::replicate::progress::Left;
 
@@ -15,14 +16,14 @@ pub struct Remaining {
     pub steps: u64,
 }
 
-/// `tail_bytes` is what is left of the files that `Left::tails` names; the others count as they do on average.
-pub fn compute_remaining(left: &Left, tail_bytes: u64) -> Remaining {
-    let named = left.tails.len() as u64;
-    let all_tails = match named {
-        0 => 0,
-        _ => (u128::from(tail_bytes) * u128::from(left.tails_count) / u128::from(named)) as u64,
-    };
-    let bytes = left.bytes.saturating_add(all_tails);
+/// `size_of` is asked about the files that `Left::tails` names. The others count as their median without the largest, because
+/// a large file stays in that sample for much longer than a small one.
+pub fn compute_remaining(left: &Left, size_of: impl Fn(&Gfid) -> u64) -> Remaining {
+    let mut tails: Vec<u64> = left.tails.iter().map(|(gfid, start)| size_of(gfid).saturating_sub(*start)).collect();
+    tails.sort_unstable();
+    let typical = tails.len().checked_sub(2).map_or(0, |last| tails[last / 2]);
+    let others = typical.saturating_mul(left.tails_count.saturating_sub(tails.len() as u64));
+    let bytes = tails.into_iter().chain([others]).fold(left.bytes, u64::saturating_add);
     Remaining { bytes, steps: left.names + left.objects + left.ranges + bytes / PIECE_BYTES }
 }
 
@@ -40,15 +41,24 @@ pub fn estimate(steps_left: u64, steps_done: u64, for_ms: u64) -> (u8, Option<u6
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ids::Gfid;
 
     #[test]
     fn files_of_unknown_length_count_as_those_that_were_looked_at() {
         let tails = vec![(Gfid([1; 16]), 0), (Gfid([2; 16]), 0)];
         let left = Left { names: 3, objects: 2, ranges: 5, bytes: PIECE_BYTES, tails, tails_count: 4 };
-        let remaining = compute_remaining(&left, 6 * PIECE_BYTES);
+        let remaining = compute_remaining(&left, |_| 3 * PIECE_BYTES);
         assert_eq!(remaining, Remaining { bytes: 13 * PIECE_BYTES, steps: 3 + 2 + 5 + 13 });
-        assert_eq!(compute_remaining(&Left::default(), 0), Remaining::default());
+        assert_eq!(compute_remaining(&Left::default(), |_| 0), Remaining::default());
+    }
+
+    #[test]
+    fn an_image_among_many_small_files_counts_once() {
+        for sampled in [1, 2, 8] {
+            let tails = (0..sampled).map(|id| (Gfid([id; 16]), 0)).collect();
+            let left = Left { tails, tails_count: 100_000, ..Left::default() };
+            let remaining = compute_remaining(&left, |gfid| if gfid.0[0] == 0 { 1 << 30 } else { 4096 });
+            assert_eq!(remaining.bytes >> 30, 1, "{sampled}");
+        }
     }
 
     #[test]

@@ -300,17 +300,14 @@ fn health(shard: &impl Shard, set: SetId) -> Health {
     let progress = others.filter_map(|brick| Some((brick, replica.member.progress_of(now_ms, brick)?)));
     let progress: Vec<(BrickId, Progress)> = progress.collect();
     let leads = replica.leads;
-    let others = progress.into_iter().map(|(brick, progress)| {
-        let tails = progress.left.iter().flat_map(|left| &left.tails);
-        let tail_bytes = tails.map(|(gfid, start)| engine.store.size_of(gfid).saturating_sub(*start)).sum();
-        (brick, MemberHealth::of(&progress, tail_bytes))
-    });
+    let others = progress.into_iter().map(|(brick, progress)| (brick, MemberHealth::of(&progress, &*engine.store)));
     Health { last_failure, others: others.collect(), leads }
 }
 
 impl MemberHealth {
-    fn of(progress: &Progress, tail_bytes: u64) -> MemberHealth {
-        let remaining = progress.left.as_ref().map(|left| compute_remaining(left, tail_bytes)).unwrap_or_default();
+    fn of(progress: &Progress, store: &dyn BrickStore) -> MemberHealth {
+        let size_of = |gfid: &Gfid| store.size_of(gfid);
+        let remaining = progress.left.as_ref().map(|left| compute_remaining(left, size_of)).unwrap_or_default();
         let left = progress.left.as_ref().map(|left| HealLeft {
             names: left.names,
             objects: left.objects,

@@ -41,7 +41,7 @@ impl HealJobs {
         let Some(heal) = self.of.get_mut(&peer) else { return };
         let bytes = if matches!(key, Key::Data { .. }) { bytes as u64 } else { 0 };
         heal.bytes += bytes;
-        heal.job.count(u64::from(matches!(key, Key::Object { .. })), bytes);
+        heal.job.count(u64::from(matches!(key, Key::Object { .. } | Key::Entry { .. })), bytes);
     }
 
     pub(super) fn fail(&mut self, peer: BrickId, cause: &str, now_ms: u64) {
@@ -70,8 +70,7 @@ impl HealJob {
         let mut left = Left::of_plan(&stream.plan);
         left.tails.truncate(SAMPLED_FILES);
         left.tails.retain(|(gfid, _)| !stream.plan.dirty().has_object(gfid));
-        let tail_bytes = left.tails.iter().map(|(gfid, start)| size_of(gfid).saturating_sub(*start));
-        let left = compute_remaining(&left, tail_bytes.fold(0, u64::saturating_add)).steps as f64;
+        let left = compute_remaining(&left, size_of).steps as f64;
         let passed =
             stream.plan.full_heal().map(|full| full.passed_keys().saturating_sub(stream.plan.dirty().len() as u64));
         let done = (passed.unwrap_or(stream.steps_done) + self.bytes / PIECE_BYTES) as f64;

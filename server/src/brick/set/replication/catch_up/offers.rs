@@ -48,9 +48,9 @@ pub fn offer_names(engine: &mut SetEngine, heal: Heal, names: Vec<Key>) {
         (!plan.lost_removals.on_primary || !plan.dirty().has_object(&gfid)).then_some(state)
     };
     let states: Vec<Option<Bytes>> = names.iter().map(&mut state_of).collect();
-    let (offer, Some(replica)) = (Offer::Names(names.into_iter().zip(states).collect()), engine.replica_mut()) else {
-        return;
-    };
+    let Some(replica) = engine.replica_mut() else { return };
+    names.iter().for_each(|name| replica.catch_up.jobs.count(peer, name, 0));
+    let offer = Offer::Names(names.into_iter().zip(states).collect());
     replica.member.heal_sent(replica.now_ms(), (stream, peer), position, None);
     heal::tell(replica, heal, Message::ToMember(stream, ToMember::Offer { position, offer }));
 }
