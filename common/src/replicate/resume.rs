@@ -51,7 +51,7 @@ pub(super) fn revoke_if_ahead(base: &mut Base, brick: BrickId, stream: Stream, r
     is_ahead
 }
 
-/// On the replica: keeps a checkpoint. It needs no flush, because none is used after a power loss.
+/// On the replica: keeps a checkpoint. It needs no flush of the brick: see `Member::restore_checkpoint`.
 pub(super) fn keep(base: &mut Base, checkpoint: Box<Checkpoint>) {
     let is_newer = base.checkpoint.as_ref().is_none_or(|former| former.position <= checkpoint.position);
     if !base.is_in_sync() && (is_newer || *checkpoint == revoked()) {

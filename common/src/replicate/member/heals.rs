@@ -3,7 +3,7 @@
 use super::Member;
 use crate::ids::BrickId;
 use crate::replicate::backup::answer;
-use crate::replicate::full_heal::{Checkpoint, Limits, Page, Side};
+use crate::replicate::full_heal::{Checkpoint, Cursor, Limits, Page, Side};
 use crate::replicate::key::Key;
 use crate::replicate::message::{Action, Did, Stream, ToPrimary};
 use crate::replicate::position::Position;
@@ -73,9 +73,13 @@ impl Member {
         }
     }
 
-    /// Continues from the checkpoint of an earlier process, unless the brick may have lost what that covers.
+    /// Continues from the checkpoint of an earlier process. After a power loss, the journal's scanned keys must include
+    /// everything that the brick had changed before the checkpoint and may have lost.
     pub fn restore_checkpoint(&mut self, checkpoint: Option<Box<Checkpoint>>) {
-        self.base.checkpoint = checkpoint.filter(|_| !self.base.journal.lost_power());
+        self.base.checkpoint = checkpoint;
+        if let Some(Checkpoint { dirty, frontier, .. }) = self.base.checkpoint.as_deref_mut() {
+            dirty.extend(self.base.journal.scanned().iter().filter(|key| Cursor::of(key) < *frontier).cloned());
+        }
     }
 
     /// Forgets the checkpoint once this replica is in sync. True if the driver has to delete the stored one.

@@ -133,7 +133,7 @@ impl Node {
             options: Options { lost_ms: 1200, ..Options::default() },
         };
         let member = self.member.insert(Member::start(start, now_ms));
-        member.restore_checkpoint(self.disk.files.checkpoint.clone());
+        member.restore_checkpoint(self.disk.files.checkpoint.clone().filter(|_| !self.disk.lost_power));
         if self.has_offers {
             member.enable_offers(Limits::SMALL);
         }

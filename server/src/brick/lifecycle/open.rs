@@ -363,9 +363,9 @@ fn open_member(
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
     let is_whole = older.is_none() && reading.lost_at.is_none() && !torn.is_torn() && !scan_record::is_pending(&engine);
-    // A full heal brings the files before their names.
-    let is_outdated = set.in_sync.contains(&member.brick) || reading.lost_at.is_some() || older.is_some();
+    let is_outdated = set.in_sync.contains(&member.brick) || !knows_losses(&reading, trail.as_ref()) || older.is_some();
     let checkpoint = load_checkpoint(&engine, member.incarnation, is_outdated);
+    // A full heal brings the files before their names.
     let is_being_filled = checkpoint.is_some() || set.fresh.contains(&member.brick);
     if is_whole && !is_being_filled && has_no_name && engine.store().has_nameless_file() == Ok(true) {
         older = OlderCopy::look(&dot_dir, Some(set.epoch))?;
@@ -406,6 +406,12 @@ fn open_member(
     engine.start_replica(Replica::new(me, machine, history_file, around, found), cut_write);
     let results = reading.results().iter().chain(reading.effects().map(|(effect, _)| effect));
     Ok((engine, results.cloned().collect()))
+}
+
+/// Whether the brick knows what it may have lost of the work before a heal's checkpoint. The file system's journal keeps
+/// the trail in order with the checkpoint, while a scan cannot find what is missing.
+fn knows_losses(reading: &LogReading, trail: Option<&Trail>) -> bool {
+    reading.lost_at.is_none() || trail.and_then(Trail::inherited_keys).is_some()
 }
 
 /// Numbers this process and its first effect, and passes the trail on to it. `last` is the end of the log.

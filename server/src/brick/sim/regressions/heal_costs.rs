@@ -141,6 +141,34 @@ fn an_interrupted_refill_continues_where_it_was() {
     }
 }
 
+#[test]
+fn a_refill_continues_after_the_new_brick_has_lost_power() {
+    let losses = [Kept::Nothing, Kept::Random, Kept::Part { changes: usize::MAX, data: false }];
+    for (kept, count) in losses.into_iter().flat_map(|it| [(it, 100), (it, 200)]) {
+        play(volume(1, 2), |stage| {
+            let files = create_files(stage, count);
+            files.iter().for_each(|(_, file)| _ = stage.run(write(*file, 0, b"data")));
+            age(stage);
+            let seen = watch(stage);
+            let objects = || seen.lock().unwrap().objects;
+            let heal_until = |target| assert!((0..9_000).inspect(|_| stage.sleep(2)).any(|_| objects() >= target));
+            reset_brick(stage, 1);
+            heal_until(count - 30);
+            // Barriers take the earlier files out of the trail. The next twenty are in a checkpoint, but not durable.
+            let pages = stage.hold(to_backup!(ListPage { .. }));
+            stage.run_flushes(true);
+            stage.sleep(30_000);
+            stage.cluster.rules.end(pages, false);
+            heal_until(count - 10);
+            stage.lose_power(1, kept);
+            stage.boot(1);
+            until_healed(stage);
+            assert!(objects() < count + 50, "{count}, {kept:?}: {seen:?}");
+            files.iter().for_each(|(_, file)| assert_eq!(stage.stored_data(1, 0, *file), b"data", "{kept:?}"));
+        });
+    }
+}
+
 #[test] // R7
 fn a_refill_starts_again_if_its_source_is_restored_from_a_snapshot() {
     play_unchecked(volume(1, 2), |stage| {
@@ -206,6 +234,17 @@ fn a_heal_shows_its_progress_and_keeps_to_the_budget() {
         })
     });
     assert!(tenth > 3 * full, "{tenth} and {full} periods");
+}
+
+#[test]
+fn a_refill_keeps_counting_while_it_restores_the_names() {
+    play(volume(1, 2), |stage| {
+        create_files(stage, 100);
+        reset_brick(stage, 1);
+        let mut counts = (0..5_000).inspect(|_| stage.sleep(2)).filter_map(|_| Some(heal_job(stage)?.objects));
+        assert!(counts.any(|objects| objects > 150));
+        until_healed(stage);
+    });
 }
 
 #[test]
