@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// Between two lines that say the same but for a number.
 const SAY_EVERY: Duration = Duration::from_secs(5);
+/// How long a node usually needs to open a new brick.
+const OPENS_WITHIN: Duration = Duration::from_secs(2);
 /// How long nobody may answer.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -66,7 +68,8 @@ enum Progress {
     Gone,
 }
 
-fn progress_of(status: &VolumeStatus, brick: &str) -> Progress {
+/// `age` is the time since the command. At first, the brick's node may still report the error that the command ends.
+fn progress_of(status: &VolumeStatus, brick: &str, age: Duration) -> Progress {
     let is_it = |name: &String| name == brick;
     let Some(report) = status.bricks.iter().find(|it| format!("{}:{}", it.node, it.path) == brick) else {
         return Progress::Gone;
@@ -80,6 +83,7 @@ fn progress_of(status: &VolumeStatus, brick: &str) -> Progress {
         replaces || set.catching_up.iter().any(|left| left.brick == brick)
     });
     let what = match (&report.error, is_copied) {
+        (Some(_), _) if age < OPENS_WITHIN => "is being opened".to_owned(),
         (Some(error), _) => format!("is waiting: {error}"),
         (None, true) => "is catching up".to_owned(),
         (None, false) => return Progress::Idle,
@@ -103,7 +107,8 @@ fn why_idle(door: &Door, name: &str, brick: &str) -> String {
 fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> anyhow::Result<()> {
     // As the cluster writes it.
     let brick = &brick.split('/').filter(|part| !matches!(*part, "" | ".")).collect::<Vec<_>>().join("/");
-    let (mut said, mut said_at, mut heard_at) = (None, Instant::now(), Instant::now());
+    let start = Instant::now();
+    let (mut said, mut said_at, mut heard_at) = (None, start, start);
     loop {
         let status = match call(door, &AdminCall::VolumeStatus { name: name.to_owned() }) {
             Ok(AdminResult::Status(status)) => status,
@@ -117,7 +122,7 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
             }
         };
         heard_at = Instant::now();
-        let (what, left) = match progress_of(&status, brick) {
+        let (what, left) = match progress_of(&status, brick, start.elapsed()) {
             Progress::InSync => return Ok(()),
             Progress::Gone => bail!("{brick} is no longer part of volume '{name}': the replacement was cancelled"),
             Progress::OnItsWay(what, left) => (what, left),
@@ -177,7 +182,7 @@ mod tests {
         };
         let bricks = vec![report("/a", None), report("/b", Some(7))];
         let sets = vec![set];
-        let status = VolumeStatus {
+        let mut status = VolumeStatus {
             name: "v".into(),
             started: true,
             healthy: true,
@@ -188,8 +193,12 @@ mod tests {
             no_majority: None,
             broken_paths: Vec::new(),
         };
-        assert_eq!(progress_of(&status, "n1:/a"), Progress::InSync);
-        assert_eq!(progress_of(&status, "n1:/b"), Progress::OnItsWay("is catching up".into(), Some(7)));
-        assert_eq!(progress_of(&status, "n1:/c"), Progress::Gone);
+        assert_eq!(progress_of(&status, "n1:/a", Duration::ZERO), Progress::InSync);
+        assert_eq!(progress_of(&status, "n1:/b", Duration::ZERO), Progress::OnItsWay("is catching up".into(), Some(7)));
+        assert_eq!(progress_of(&status, "n1:/c", Duration::ZERO), Progress::Gone);
+        status.bricks[1].error = Some("run reset-brick".into());
+        for (age, what) in [(Duration::ZERO, "is being opened"), (OPENS_WITHIN, "is waiting: run reset-brick")] {
+            assert_eq!(progress_of(&status, "n1:/b", age), Progress::OnItsWay(what.into(), Some(7)));
+        }
     }
 }
