@@ -7,6 +7,8 @@ from pathlib import Path
 
 from harness import HERE, eventually, require, sh
 
+DISK_GIB = 144
+
 
 @dataclass
 class Disk:
@@ -15,9 +17,9 @@ class Disk:
     device: str
     path: Path
 
-    def format(self) -> None:
+    def format(self, gib: int = DISK_GIB) -> None:
         eventually(f"! mountpoint -q {self.path} || umount {self.path}")
-        sh(f"mkfs.xfs -qf {self.device} && mount {self.device} {self.path}")
+        sh(f"mkfs.xfs -qf -d size={gib}g {self.device} && mount {self.device} {self.path}")
 
     def remount(self, loses_power: bool) -> None:
         """Empty the caches. A power loss also drops what was not flushed."""
@@ -32,11 +34,11 @@ class Disk:
 
 @contextlib.contextmanager
 def new_disk(path: Path, model: str) -> Iterator[Disk]:
-    """Mount a thin disk of 64 GiB. The model is "plain", or one of slow_disk.c."""
+    """Mount a thin disk. The model is "plain", or one of slow_disk.c."""
     require("mkfs.xfs", "xfsprogs")
     image, program = path.with_suffix(".img"), path.with_suffix(".slow")
     with contextlib.ExitStack() as cleanup:
-        sh(f"mkdir {path} && truncate -s 64G {image}")
+        sh(f"mkdir {path} && truncate -s {DISK_GIB}G {image}")
         if model != "plain":
             sh(f"cc -O2 -o {program} {HERE}/slow_disk.c $(pkg-config --cflags --libs fuse3)")
             sh(f"{program} {model} {image}")

@@ -52,6 +52,8 @@ class Lab:
     programs: Path
     # How many servers, counted from the last, get no brick.
     spare: int = 0
+    # Whether BrickFS busy-polls.
+    poll: str = "on"
     # The administration command of GlusterFS or BrickFS, once the system has started.
     admin: str = ""
 
@@ -184,7 +186,7 @@ def seaweedfs(lab: Lab) -> str:
 def start_brickd(lab: Lab, server: int) -> None:
     lab.daemon(
         f"{on(server)} {lab.programs}/brickd --state {lab.work}/state{server} --socket {lab.work}/s{server}.sock "
-        f"--node-name s{server} --advertise {ip(server)}:24180"
+        f"--node-name s{server} --advertise {ip(server)}:24180 --poll {lab.poll}"
     )
 
 
@@ -206,7 +208,7 @@ def brickfs(lab: Lab) -> str:
     eventually(f"{ctl(1)} volume create bench --replica {lab.replica} --stripe {lab.stripe} --force {bricks}")
     sh(f"{ctl(1)} volume start bench && {ctl(1)} client add bench --volume bench --out {work}/bundle")
     eventually(f"{ctl(1)} volume status bench --check")
-    return f"{on(lab.client)} {lab.programs}/brickfs {ip(1)}:/bench {MOUNT} -o bundle={work}/bundle"
+    return f"{on(lab.client)} {lab.programs}/brickfs {ip(1)}:/bench {MOUNT} -o bundle={work}/bundle,poll={lab.poll}"
 
 
 def brickfs_raw(lab: Lab) -> str:

@@ -3,7 +3,7 @@
 
 Run as root from the project's root after `make release`. Each brick has its own host and XFS. --work needs about four
 times the size of the data. The run fails if a job does not end, a working brick is dropped, or the data is wrong at the
-end. With --gluster, it also measures how long GlusterFS takes to fill a new brick.
+end. With --gluster, it measures only how long GlusterFS takes to fill a new brick.
 """
 
 import argparse
@@ -18,18 +18,24 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from disks import Disk, new_disk
+from disks import DISK_GIB, Disk, new_disk
 from harness import eventually, plain_path, sh
 from over_network import MOUNT, Lab, brickfs, gluster, ip, namespace, network, start_brickd
 
 MIB = 1 << 20
 CLONE_FILES = 0x400
 BLOCK = random.Random(0).randbytes(MIB)
-COLUMNS = ["total s", "pause s", "errors", "sent MiB", "read MiB", "RSS MiB", "dropped"]
+COLUMNS = ["total s", "healing s", "pause s", "errors", "sent MiB", "read MiB", "RSS MiB", "dropped"]
+CASES = (
+    "restart,power_loss_on_one,power_loss_on_all,replace_brick,interrupted_replace,quota_set,scrub,add_brick,rebalance"
+)
+# After so many seconds, a power loss no longer leaves a write in doubt.
+SETTLING_S = 70
 
 
 def path_of(number: int) -> Path:
@@ -97,7 +103,8 @@ class Run:
         self.lab, self.disks, self.args = lab, disks, args
         self.random, self.files = random.Random(1), args.files
         self.written: dict[int, bytes] = {}
-        self.in_sync: set[str] = set()
+        self.replica, self.spare = 2, lab.servers[-1]
+        self.expected_heals = 0
         self.row = dict.fromkeys(COLUMNS, 0.0)
         self.sent: dict[int, float] = {}
         self.mount = brickfs(lab) + ",timeout=0"
@@ -122,24 +129,28 @@ class Run:
                 self.row["sent MiB"] += max(0, mib - self.sent.get(server, 0))
                 self.sent[server] = mib
 
+    def times_of(self, change: str) -> list[float]:
+        """When the cluster has made this change to a set. The status would miss a brick that returns quickly."""
+        lines = (self.lab.work / "daemons.log").read_text().splitlines()
+        return [datetime.fromisoformat(line.split()[0]).timestamp() for line in lines if f"change={change}" in line]
+
     def watch(self) -> bool:
-        """Record the memory and the bricks that have left their sets. Return whether the volume is at rest."""
+        """Record the memory and the heal traffic. Return whether the volume is at rest."""
         for server in self.lab.servers:
             peak = Path(f"/proc/{self.pid(server)}/status").read_text().split("VmHWM:")[1].split()[0]
             self.row["RSS MiB"] = max(self.row["RSS MiB"], int(peak) / 1024)
         status = self.ask("status")
-        absent = {left["brick"] for it in status["sets"] for left in it["out"] + it["catching_up"]}
-        self.row["dropped"] += len(self.in_sync & absent)
-        self.in_sync -= absent
+        self.read_sent()
         is_whole = all(it["state"] == "whole" and not it.get("replacing") for it in status["sets"])
         return is_whole and not status.get("problems") and not self.ask("jobs")["jobs"]
 
     def wait(self, holds: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + self.args.patience
+        start = time.monotonic()
         while not holds():
-            if time.monotonic() > deadline:
+            waited = time.monotonic() - start
+            if waited > self.args.patience:
                 sys.exit(f"this case does not end: {self.ask('status')}\n{self.ask('jobs')}")
-            time.sleep(0.5)
+            time.sleep(min(0.3 + waited / 50, 5))
 
     def change(self) -> None:
         """The same change at every size: ten new files, and 1 MiB in 16 places of the image."""
@@ -161,8 +172,9 @@ class Run:
         for server in servers:
             eventually(f'test -z "$(ip netns pids {namespace(server)})"', 300)
             self.disks[server].remount(loses_power)
-            self.in_sync.discard(self.brick(server))
             self.sent[server] = 0
+        # One replica of each set stays in sync.
+        self.expected_heals += (len(servers) + 1) // 2
         yield
         for server in servers:
             start_brickd(self.lab, server)
@@ -191,12 +203,12 @@ class Run:
         self.ask("scrub", "start")
         self.wait(lambda: self.watch() and self.ask("scrub", "status")["state"] == "completed")
 
-    def replace(self, old: int, new: int) -> None:
-        self.in_sync.discard(self.brick(old))
-        self.ask("replace-brick", f"{self.brick(old)} {self.brick(new)} --force --no-wait")
-
-    def replace_brick(self) -> None:
-        self.replace(2, self.lab.servers[-1])
+    def replace_brick(self, flags: str = "") -> None:
+        self.disks[self.spare].format()
+        self.ask("replace-brick", f"{self.brick(self.replica)} {self.brick(self.spare)} --force --no-wait {flags}")
+        self.replica, self.spare = self.spare, self.replica
+        self.sent[self.replica] = 0
+        self.expected_heals += 1
 
     def interrupted_replace(self) -> None:
         """The new brick loses its power when it has half of the files."""
@@ -205,16 +217,17 @@ class Run:
             usage = os.statvfs(self.disks[server].path)
             return usage.f_files - usage.f_ffree
 
-        self.disks[2].format()
-        self.sent[2] = 0
-        self.replace(self.lab.servers[-1], 2)
-        self.wait(lambda: self.watch() or inodes(2) > inodes(1) / 2)
-        with self.down([2], loses_power=True):
+        self.replace_brick("--no-compare")
+        self.wait(lambda: self.watch() or inodes(self.replica) > inodes(1) / 2)
+        with self.down([self.replica], loses_power=True):
             pass
 
     def add_brick(self) -> None:
-        self.disks[self.lab.servers[-1]].format()
-        self.ask("add-brick", "--force " + " ".join(map(self.brick, self.lab.servers[len(self.lab.bricks) :])))
+        """The new bricks get a tenth of the volume's capacity."""
+        new = [*self.lab.servers[len(self.lab.bricks) : -1], self.spare]
+        for server in new:
+            self.disks[server].format(DISK_GIB // 9)
+        self.ask("add-brick", "--force " + " ".join(map(self.brick, new)))
         self.wait(lambda: self.watch() and self.ask("rebalance", "status")["state"] == "completed")
 
     def rebalance(self) -> None:
@@ -227,14 +240,16 @@ class Run:
         sh(f"{self.lab.admin} volume sync bench && echo 3 > /proc/sys/vm/drop_caches")
         self.read_sent()
         self.row = dict.fromkeys(COLUMNS, 0.0)
-        self.in_sync = {brick for it in self.ask("status")["sets"] for brick in it["in_sync"]}
+        self.expected_heals, earlier = 0, len(self.times_of("StartCatchUp"))
         start, read, writer = time.monotonic(), sum(it.read_mib() for it in self.disks.values()), Writer()
         case()
         self.wait(self.watch)
         writer.end()
         self.row |= {"total s": time.monotonic() - start, "pause s": writer.pause, "errors": writer.errors}
         self.row["read MiB"] = sum(it.read_mib() for it in self.disks.values()) - read
-        self.read_sent()
+        if starts := self.times_of("StartCatchUp")[earlier:]:
+            self.row["healing s"] = self.times_of("JoinInSync")[-1] - starts[0]
+            self.row["dropped"] = max(0, len(starts) - self.expected_heals)
         print(f"{case.__name__:20}" + "".join(f"{value:10.1f}" for value in self.row.values()), flush=True)
         return self.row["dropped"]
 
@@ -257,9 +272,9 @@ def measure_brickfs(lab: Lab, disks: dict[int, Disk], args: argparse.Namespace) 
         run.ask("set", f"{option} aggressive")
     eventually(run.mount)
     fill(args, run.offsets)
+    time.sleep(SETTLING_S)
     print(f"{'':20}" + "".join(f"{column:>10}" for column in COLUMNS))
-    cases = [run.restart, run.power_loss_on_one, run.power_loss_on_all, run.replace_brick, run.interrupted_replace]
-    dropped = sum(map(run.measure, [*cases, run.quota_set, run.scrub, run.add_brick, run.rebalance]))
+    dropped = sum(run.measure(getattr(run, case)) for case in CASES.split(",") if case not in args.skip)
     run.verify()
     if dropped:
         sys.exit("a working brick was dropped")
@@ -286,16 +301,17 @@ def main() -> None:
     parser.add_argument("--image-mib", type=int, default=1024, help="size of the image, at least 16")
     parser.add_argument("--stripe", type=int, default=1)
     parser.add_argument("--disk", choices=["plain", "hdd", "cloud"], default="plain", help="see slow_disk.c")
-    parser.add_argument("--gluster", action="store_true")
+    parser.add_argument("--skip", action="append", default=[], choices=CASES.split(","), help="leave out a case")
+    parser.add_argument("--gluster", action="store_true", help="measure GlusterFS instead")
     parser.add_argument("--patience", type=int, default=7200, help="seconds after which a case has failed")
     parser.add_argument("--bin", type=plain_path, default="target/release", help="directory of the BrickFS programs")
     parser.add_argument("--work", type=plain_path, default="/var/tmp/brickfs-recovery", help="a new directory")
     args = parser.parse_args()
-    lab = Lab(range(1, 4 * args.stripe + 1), 2, args.stripe, 0, args.work, args.bin, spare=2 * args.stripe)
-    for measure in [measure_brickfs, measure_gluster][: 1 + args.gluster]:
-        with network(lab), contextlib.ExitStack() as cleanup:
-            disks = {s: cleanup.enter_context(new_disk(lab.work / f"b{s}", args.disk)) for s in lab.servers}
-            measure(lab, disks, args)
+    # Busy-polling would take the cores that the other hosts need.
+    lab = Lab(range(1, 4 * args.stripe + 1), 2, args.stripe, 0, args.work, args.bin, spare=2 * args.stripe, poll="off")
+    with network(lab), contextlib.ExitStack() as cleanup:
+        disks = {s: cleanup.enter_context(new_disk(lab.work / f"b{s}", args.disk)) for s in lab.servers}
+        (measure_gluster if args.gluster else measure_brickfs)(lab, disks, args)
 
 
 if __name__ == "__main__":
