@@ -33,6 +33,8 @@ const UNREADABLE_MS: u64 = 60_000;
 const GIVES_WAY_MS: u64 = 100;
 /// Effects that are sent at once.
 const SEND_MAX: usize = 64;
+/// The limit of `MemberStream::extra_steps`.
+const EXTRA_STEPS_MAX: usize = 256;
 
 /// Decides when an unanswered message is sent again. Each wait is twice as long as the one before.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -135,6 +137,9 @@ pub struct MemberStream {
     answer_ms: u64,
     /// No heal begins before this time, which keeps to the disk budget.
     pub rests_until_ms: u64,
+    /// Steps that may begin during a rest: one for each clean key that clients have made dirty. Otherwise a busy client would
+    /// keep a heal with a small budget from ever ending.
+    extra_steps: usize,
     /// The error with which it has refused an effect or a heal.
     pub refusal: Option<Errno>,
     /// It refused what others took: it has to leave (R8).
@@ -185,6 +190,7 @@ impl MemberStream {
             steps_done: 0,
             answer_ms: 0,
             rests_until_ms: 0,
+            extra_steps: 0,
             refusal: None,
             has_failed: false,
             lacks_something: false,
@@ -225,7 +231,9 @@ impl MemberStream {
             is_dropped |= heal.lock_removed_parent(&effect.keys);
         }
         if is_dropped {
+            let before = self.plan.dirty().len();
             self.plan.add_missing(&effect.keys);
+            self.extra_steps = EXTRA_STEPS_MAX.min(self.extra_steps + self.plan.dirty().len().saturating_sub(before));
         }
         self.unsent.insert(effect.position);
         self.owed.insert(effect.position, Owed { effect, is_dropped, sent_ms: None });
@@ -292,7 +300,7 @@ impl MemberStream {
         mut position: impl FnMut() -> Position,
     ) {
         self.unreadable.retain(|(_, until_ms)| now_ms < *until_ms);
-        while self.flows() && self.heals.len() < HEALS_MAX && now_ms >= self.rests_until_ms {
+        while self.flows() && self.heals.len() < HEALS_MAX && (now_ms >= self.rests_until_ms || self.extra_steps > 0) {
             let gives_way = self.held_back_ms.is_none_or(|since_ms| now_ms.saturating_sub(since_ms) < GIVES_WAY_MS);
             if self.heals.values().any(|heal| heal.holds(&is_wanted)) {
                 // Who wants it waits for that one, and has its time after it.
@@ -316,6 +324,7 @@ impl MemberStream {
                 // Its turn among those who want things all the time; an object alone is no end, for it gets dirty again.
                 self.held_back_ms = None;
             }
+            self.extra_steps = self.extra_steps.saturating_sub(1);
             self.heals.insert(position(), Healing::new(step));
         }
     }

@@ -237,6 +237,21 @@ fn a_heal_shows_its_progress_and_keeps_to_the_budget() {
 }
 
 #[test]
+fn a_heal_with_a_small_budget_ends_under_scattered_writes() {
+    play(volume(1, 2), |stage| {
+        let (name, file) = (stage.map().name.clone(), stage.create((ROOT, "image")));
+        stage.command(Command::SetOption { name, key: "job-budget".into(), value: "5%".into() });
+        fill(stage, file, 4);
+        create_files(stage, 60);
+        reset_brick(stage, 1);
+        stage.until(|| stage.in_sync(0).len() == 1);
+        let offsets = (0..4_000).map(|nth| (nth * 104_729 % (4 * CHUNK)) as u64);
+        let mut writes = offsets.map(|offset| stage.wait(&stage.begin(0, write(file, offset, b"x"))).unwrap());
+        assert!(writes.any(|_| stage.in_sync(0).len() == 2), "{:?}", heal_job(stage));
+    });
+}
+
+#[test]
 fn a_refill_keeps_counting_while_it_restores_the_names() {
     play(volume(1, 2), |stage| {
         create_files(stage, 100);
