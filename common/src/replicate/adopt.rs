@@ -20,6 +20,7 @@ use super::primary::{Primary, others, somebody_may_have_joined};
 use super::stream::{RESEND_MS, Stage};
 use super::takeover::{can_use_index, choose_source, counts, plan_member, plan_missing};
 use crate::ids::{BrickId, Gfid};
+use crate::membership::set::LeaveReason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -103,9 +104,14 @@ impl Primary {
         let of_in_sync = || self.waiting.iter().filter(|(b, _)| in_sync.contains(b)).map(|(b, report)| (*b, report));
         let have_all = in_sync.iter().all(|brick| self.waiting.contains_key(brick));
         self.is_unfit = false;
+        // The cluster never promotes a replica that is held as failed. If that one lost power too, the others have all that
+        // was synced. Otherwise it has more than they do, and the set waits for its restart or for an operator.
+        let may_lead = |brick: &BrickId| base.map.held.get(brick) != Some(&LeaveReason::Failed);
+        self.better = self.better.filter(may_lead);
         // One that lost nothing is enough to know; who has flushed most is known when all have said it.
         if self.better.is_none() && (have_all || of_in_sync().any(|(_, report)| !report.lost_power)) {
-            self.better = choose_source(&base.journal, base.is_older_copy(), of_in_sync());
+            let candidates = of_in_sync().filter(|(brick, report)| may_lead(brick) || !report.lost_power);
+            self.better = choose_source(&base.journal, base.is_older_copy(), candidates);
         }
         if self.better.is_some() || !have_all {
             return;

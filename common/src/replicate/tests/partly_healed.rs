@@ -41,3 +41,19 @@ fn the_source_is_flushed_before_an_in_sync_replica_is_healed() {
     set.pass(1_000);
     assert_eq!(set.healed, [(A, key(7))]);
 }
+
+#[test]
+fn a_set_whose_disks_all_failed_does_not_wait_for_a_promotion_that_is_refused() {
+    let mut set = Set::new(3);
+    for brick in [B, A, P] {
+        set.change(SetChange::RemoveMember { brick, reason: LeaveReason::Failed, successor: None });
+    }
+    let catch_up = SetChange::StartCatchUp { brick: B, incarnation: 1 };
+    set.start(P, 2, after_power_loss());
+    set.pass(3_000);
+    assert_ne!(set.asked.last(), Some(&catch_up), "the other replica has kept its power");
+    let flushed = Position::new(1, 5);
+    set.start(A, 2, Journal::open(flushed, flushed, ChangeIndex::default(), true, vec![key(7)]));
+    set.pass(3_000);
+    assert_eq!(set.asked.last(), Some(&catch_up));
+}
