@@ -152,6 +152,15 @@ class Run:
                 sys.exit(f"this case does not end: {self.ask('status')}\n{self.ask('jobs')}")
             time.sleep(min(0.3 + waited / 50, 5))
 
+    def wait_for_rest(self) -> float:
+        """Return when the last job ended. One job can start a few seconds after another."""
+        while True:
+            self.wait(self.watch)
+            end = time.monotonic()
+            time.sleep(5)
+            if self.watch():
+                return end
+
     def change(self) -> None:
         """The same change at every size: ten new files, and 1 MiB in 16 places of the image."""
         create_files(range(self.files, self.files + 10), self.offsets)
@@ -243,9 +252,9 @@ class Run:
         self.expected_heals, earlier = 0, len(self.times_of("StartCatchUp"))
         start, read, writer = time.monotonic(), sum(it.read_mib() for it in self.disks.values()), Writer()
         case()
-        self.wait(self.watch)
+        end = self.wait_for_rest()
         writer.end()
-        self.row |= {"total s": time.monotonic() - start, "pause s": writer.pause, "errors": writer.errors}
+        self.row |= {"total s": end - start, "pause s": writer.pause, "errors": writer.errors}
         self.row["read MiB"] = sum(it.read_mib() for it in self.disks.values()) - read
         if starts := self.times_of("StartCatchUp")[earlier:]:
             self.row["healing s"] = self.times_of("JoinInSync")[-1] - starts[0]
