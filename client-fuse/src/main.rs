@@ -5,7 +5,6 @@ mod cli;
 mod consistency;
 mod daemon;
 mod fs;
-mod heap;
 mod hosts;
 mod kernel_mount;
 mod lanes;

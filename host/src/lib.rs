@@ -1,8 +1,9 @@
 //! Helpers for the process and the machine it runs on, shared by `brickd`, `brickfs` and `brickctl`: configuration files,
-//! logging, listeners, the limit on open files, the page cache, and facts about the host.
+//! logging, listeners, the limit on open files, the heap, the page cache, and facts about the host.
 
 pub mod client_lease;
 pub mod config_file;
+pub mod heap;
 pub mod host_facts;
 pub mod listener;
 pub mod log_filter;

@@ -19,7 +19,7 @@ mod workers;
 use anyhow::{Context as _, bail};
 use brick::host::Host;
 use brick::volume::BoxFuture;
-use brickfs_host::{open_files, stderr_log};
+use brickfs_host::{heap, open_files, stderr_log};
 use brickfs_transport::same_host::polling::{self, Activity};
 use brickfs_transport::same_host::unix_socket::QuietSocket;
 use config::Config;
@@ -58,6 +58,7 @@ const STREAMS_MAX: u32 = 64;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Connections to the Unix socket that wait to be accepted. The kernel may allow fewer.
 const BACKLOG: u32 = 65_535;
+const HEAP_TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The whole of `brickd`, from its arguments to its exit code.
 pub fn run() -> ExitCode {
@@ -84,6 +85,7 @@ enum End {
 fn serve_until_stopped(config: &Config) -> anyhow::Result<()> {
     start_log(&config.log)?;
     open_files::prepare();
+    heap::give_back_every(HEAP_TRIM_INTERVAL).context("cannot start a thread")?;
     // Modes on bricks are decided by operations; what is ours lies in a directory that is closed to others.
     rustix::process::umask(rustix::fs::Mode::empty());
     let _lock = lock_state(&config.state)?;

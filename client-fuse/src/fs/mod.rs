@@ -424,7 +424,7 @@ impl Fs {
         };
         if has_shrunk {
             lock(&self.tables).shrink();
-            crate::heap::give_back();
+            brickfs_host::heap::give_back();
         }
     }
 

@@ -25,7 +25,10 @@ const EDGES: &[(&str, &[&str])] = &[
     ("brickfs-host", &["brickfs-common", "brickfs-proto"]),
     ("brickfs-transport", &["brickfs-common", "brickfs-proto"]),
     ("brickfs-client", &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport"]),
-    ("brickfs-client-fuse", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-packaging"]),
+    (
+        "brickfs-client-fuse",
+        &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-client", "brickfs-packaging"],
+    ),
     ("brickfs-server", &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport", "brickfs-packaging"]),
     ("brickfs-cli", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-packaging"]),
     // What tests see of the product is its programs and its wire.
