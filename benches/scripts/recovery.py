@@ -220,7 +220,7 @@ class Run:
         self.expected_heals += 1
 
     def interrupted_replace(self) -> None:
-        """The new brick loses its power when it has half of the files."""
+        """The new brick loses its power when it has half of the files, and is away for three barriers of the others."""
 
         def inodes(server: int) -> int:
             usage = os.statvfs(self.disks[server].path)
@@ -229,7 +229,7 @@ class Run:
         self.replace_brick("--no-compare")
         self.wait(lambda: self.watch() or inodes(self.replica) > inodes(1) / 2)
         with self.down([self.replica], loses_power=True):
-            pass
+            time.sleep(15)
 
     def add_brick(self) -> None:
         """The new bricks get a tenth of the volume's capacity."""

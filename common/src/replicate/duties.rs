@@ -160,17 +160,15 @@ impl Primary {
         self.shed(base, now_ms);
     }
 
-    /// What every member has on its disk, those that are away too (PROTOCOL 19). For a new disk, its checkpoint counts.
+    /// What every member has on its disk, those that are away too (PROTOCOL 19). For a new disk, its checkpoint counts,
+    /// also if it replaces a brick and is no member yet.
     fn all_flushed(&self, base: &Base) -> Position {
         let of = |brick: BrickId| match brick == base.me {
             true => base.journal.flushed(),
             false => self.flushed.get(&brick).copied().unwrap_or_default(),
         };
-        let counted = base
-            .map
-            .members
-            .iter()
-            .filter(|member| base.heal_limits.is_some() || !base.map.fresh.contains(&member.brick));
+        let counted =
+            base.map.bricks().filter(|member| base.heal_limits.is_some() || !base.map.fresh.contains(&member.brick));
         counted.map(|member| of(member.brick)).min().unwrap_or_default()
     }
 

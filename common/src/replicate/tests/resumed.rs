@@ -1,6 +1,7 @@
 //! What a replica may continue from an earlier stream or process.
 
-use super::set::{A, B, P, Set};
+use super::set::{A, B, P, Set, set_of};
+use crate::membership::replace::{begin_replace, end_replace};
 use crate::membership::set::LeaveReason;
 use crate::membership::transition::SetChange;
 use crate::replicate::full_heal::{Checkpoint, Cursor, Limits};
@@ -34,4 +35,21 @@ fn a_restarted_replica_refuses_a_stream_that_continues_from_its_former_report() 
     set.member(A).on_message(now_ms, P, Message::ToMember(former, ToMember::Mark(Acked::default())));
     let message = Message::ToPrimary(former, ToPrimary::Stale { epoch: former.epoch });
     assert_eq!(set.member(A).take_actions(), [Action::Send { to: P, message }]);
+}
+
+#[test]
+fn the_index_keeps_the_changes_that_an_interrupted_replacement_needs() {
+    let mut set = Set::new(2);
+    set.member(P).enable_offers(Limits::SMALL);
+    set.commit(begin_replace(&set.map, A, set_of(3).members[2].clone(), 0).unwrap());
+    let position = set.member(P).next_position();
+    set.write(1, 1);
+    set.pass(1_000);
+    let now_ms = set.now_ms;
+    set.member(P).flush(now_ms, 2);
+    set.pass(1_000);
+    assert!(set.member(P).journal().index.floor() < position);
+    set.commit(end_replace(&set.map, A).unwrap());
+    set.pass(1_000);
+    assert!(set.member(P).journal().index.floor() >= position);
 }

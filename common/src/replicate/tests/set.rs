@@ -141,7 +141,11 @@ impl Set {
     }
 
     pub fn change(&mut self, change: SetChange) {
-        self.map = apply_change(&self.map, self.map.epoch, &change).unwrap();
+        self.commit(apply_change(&self.map, self.map.epoch, &change).unwrap());
+    }
+
+    pub fn commit(&mut self, map: SetMap) {
+        self.map = map;
         self.index += 1;
         let (index, map, now_ms) = (self.index, Arc::new(self.map.clone()), self.now_ms);
         let silent = self.silent.clone();
