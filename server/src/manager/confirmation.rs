@@ -26,6 +26,10 @@ pub(super) fn confirm(manager: &Manager, call: &AdminCall) -> anyhow::Result<()>
     let (state, own) = (manager.state()?, manager.node.id);
     let Some(volume) = state.volumes.get(name) else { return Ok(()) };
     let mut nodes: BTreeSet<NodeId> = volume.bricks().map(|member| member.node).collect();
+    if matches!(call, AdminCall::VolumeStart { .. }) {
+        // Its reply lists the bricks that are not served, and the last probe may predate a node's return.
+        manager.unreachable_among(nodes.iter().copied())?;
+    }
     let asks_others = state.cluster_version >= CLUSTER_VERSION_0_3;
     nodes.retain(|node| *node == own || asks_others && manager.node.peers.is_reachable(*node));
     let silent =

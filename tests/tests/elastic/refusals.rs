@@ -93,6 +93,25 @@ fn a_dead_set_or_a_dead_new_node_is_refused() {
     });
 }
 
+#[test]
+fn a_volume_starts_on_a_node_that_has_just_restarted() {
+    case(&[Need::Root], |case| {
+        let mut pool = Pool::start(case, 3, 1, 3)?;
+        for round in 0..3 {
+            pool.volume("stop", &[])?.ok()?;
+            pool.nodes.kill(2)?;
+            eventually_ok("node-2 is missed", PATIENCE, || {
+                ensure!(pool.nodes.status(1)?["healthy"] == false, "the cluster is healthy");
+                Ok(())
+            })?;
+            pool.nodes.start(2)?;
+            let started = pool.volume("start", &[])?;
+            ensure!(started.code == Some(0) && !started.stderr.contains("be reached"), "round {round}: {started:?}");
+        }
+        Ok(())
+    });
+}
+
 /// Nodes probe each other twice a second, so most rounds run before a periodic probe has seen the restarted node.
 #[test]
 fn a_node_that_has_just_restarted_is_not_refused() {
