@@ -9,6 +9,7 @@ pub mod command;
 pub mod elastic;
 pub mod heal_report;
 pub mod host_facts;
+pub mod internal;
 pub mod leads;
 pub mod map;
 pub mod report;

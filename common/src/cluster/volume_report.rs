@@ -1,6 +1,7 @@
 //! The answers to `volume info`, `volume status` and `volume get`.
 
 use crate::cluster::client_paths::BrokenPath;
+use crate::cluster::internal::is_internal;
 use crate::cluster::report::NoMajority;
 use crate::cluster::set_report::SetReport;
 use crate::cluster::state::VolumeState;
@@ -155,7 +156,7 @@ impl From<&VolumeState> for VolumeInfo {
             block_bytes: volume.map.stripes.map(|stripes| stripes.block_bytes),
             generation: volume.map.layout.generation,
             bricks: sets.flat_map(|set| set.members.iter().map(|member| brick_of(set.id, member))).collect(),
-            options: volume.map.options.clone(),
+            options: volume.map.options.clone().into_iter().filter(|(key, _)| !is_internal(key)).collect(),
             notes: Vec::new(),
         }
     }

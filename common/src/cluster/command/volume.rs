@@ -1,6 +1,7 @@
 //! Volumes: making, starting, stopping and deleting them, and their options.
 
 use crate::cluster::command::{Refusal, check_apart, is_normal_path};
+use crate::cluster::internal::is_internal;
 use crate::cluster::map::{MemberMap, SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, NodeRole, VOLUMES_MAX, VolumeState};
 use crate::ids::{BrickId, NodeId, SetId, VolumeId};
@@ -200,7 +201,7 @@ pub(super) fn reset_option(state: &mut ClusterState, name: &str, key: Option<&st
                 check_lease_is_free(volume, LEASE)?;
             }
             // Resetting all options must not discard the checksums.
-            volume.map.options.retain(|key, _| key == CHECKSUMS);
+            volume.map.options.retain(|key, _| key == CHECKSUMS || is_internal(key));
         }
     }
     follow_options(volume);

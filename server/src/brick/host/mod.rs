@@ -46,6 +46,7 @@ use crate::brick::set::replication::MemberMessage;
 use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
 use crate::workers::Scheduler;
 use brickfs_common::cluster::command::Command;
+use brickfs_common::cluster::internal::is_internal;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::fop::{Hello, VolumeNews};
@@ -257,6 +258,9 @@ impl Host {
         // In this order, the news never claim a newer state than their map has.
         let followed = lock(&self.nodes).applied;
         let (applied, mut map) = served.map_as_of(followed);
+        if map.options.keys().any(|key| is_internal(key)) {
+            Arc::make_mut(&mut map).options.retain(|key, _| !is_internal(key));
+        }
         if self.has_quotas(served.id) {
             Arc::make_mut(&mut map).options.insert(HAS_QUOTAS.to_owned(), "on".to_owned());
         }
