@@ -83,6 +83,8 @@ causes! {
     ScrubFailed, "scrub-failed", Degraded, "check dmesg and the log of brickd, then run 'brickctl volume scrub VOLUME start'";
     JobFailing, "job-failing", Degraded,
         "remove that cause; the job then continues by itself, as 'brickctl volume jobs VOLUME' shows";
+    DrainedBrickDown, "drained-brick-down", Degraded,
+        "bring back its node and its disk, or give up its images with 'brickctl snapshot drop-brick VOLUME BRICK'";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";

@@ -1,0 +1,118 @@
+//! The bricks of sets that `remove-brick` has retired while snapshots had images on them. They take no part in the live
+//! volume, and serve those images until the last one is deleted.
+//!
+//! ```text
+//! live ── commit ──▶ drained ── its last snapshot is deleted, or drop-brick ──▶ forgotten
+//!   ▲                   │
+//!   └───────────────────┘ one of its snapshots is restored
+//! ```
+//!
+//! A drained set is kept as a `SetMap` whose `in_sync` lists the bricks that are available.
+
+use super::Snapshot;
+use crate::cluster::map::{MemberMap, SetMap, VolumeMap};
+use crate::cluster::state::{ClusterState, VolumeState};
+use crate::health::{Cause, Fault};
+use crate::ids::{BrickId, SetId};
+use std::borrow::Cow;
+
+const KEY: &str = "drained-sets";
+
+impl VolumeMap {
+    /// The removed sets whose bricks still serve images.
+    pub fn drained_sets(&self) -> Vec<SetMap> {
+        self.internal(KEY)
+    }
+
+    /// The map in which to look for images: drained sets have their bricks in it.
+    pub fn with_drained(&self) -> Cow<'_, VolumeMap> {
+        let mut map = Cow::Borrowed(self);
+        self.drained_sets().into_iter().for_each(|set| put(map.to_mut(), set));
+        map
+    }
+}
+
+impl VolumeState {
+    /// See `VolumeMap::with_drained`.
+    pub fn with_drained(&self) -> Cow<'_, VolumeState> {
+        let mut volume = Cow::Borrowed(self);
+        self.map.drained_sets().into_iter().for_each(|set| put(&mut volume.to_mut().map, set));
+        volume
+    }
+}
+
+fn put(map: &mut VolumeMap, set: SetMap) {
+    if let Some(place) = map.sets.get_mut(usize::from(set.id.0)) {
+        *place = set;
+    }
+}
+
+/// Every drained brick of the cluster, with its volume's name.
+pub fn bricks(state: &ClusterState) -> impl Iterator<Item = (&str, MemberMap)> {
+    state.volumes.iter().flat_map(|(name, volume)| {
+        volume.map.drained_sets().into_iter().flat_map(|set| set.members).map(|member| (name.as_str(), member))
+    })
+}
+
+/// How many snapshots include a set.
+pub fn count_snapshots(volume: &VolumeState, set: SetId) -> usize {
+    volume.snapshots.all.iter().filter(|snapshot| snapshot.sets().any(|id| id == set)).count()
+}
+
+/// Changes the drained sets, and forgets those that are left without a brick.
+pub(crate) fn edit(map: &mut VolumeMap, change: impl FnMut(&mut SetMap)) {
+    let mut sets = map.drained_sets();
+    sets.iter_mut().for_each(change);
+    sets.retain(|set| !set.is_retired());
+    map.set_internal(KEY, &sets);
+}
+
+/// Records the sets that a command has just retired, if snapshots need them. A set that was given up before its drain
+/// had ended is dead, and so are its images.
+pub(crate) fn keep_retired(before: &VolumeMap, after: &mut VolumeState) {
+    let mut sets = after.map.drained_sets();
+    for (old, new) in before.sets.iter().zip(&after.map.sets) {
+        let was_drained = before.is_leaving(old.id) && !before.is_moving();
+        if was_drained && !old.is_retired() && new.is_retired() && count_snapshots(after, old.id) > 0 {
+            let first = SetMap::first(old.id, old.members.clone());
+            sets.push(SetMap { epoch: new.epoch, in_sync: old.in_sync.clone(), ..first });
+        }
+    }
+    after.map.set_internal(KEY, &sets);
+}
+
+pub(crate) fn set_available(map: &mut VolumeMap, brick: BrickId, is_available: bool) {
+    edit(map, |set| {
+        let is_listed = |it: &BrickId| if *it == brick { is_available } else { set.in_sync.contains(it) };
+        set.in_sync = set.members.iter().map(|member| member.brick).filter(is_listed).collect();
+    });
+}
+
+pub(crate) fn forget(map: &mut VolumeMap, brick: BrickId) {
+    edit(map, |set| {
+        set.members.retain(|member| member.brick != brick);
+        set.in_sync.retain(|it| *it != brick);
+    });
+}
+
+/// The volume in which the drained sets of a snapshot are live again, as its restore needs them.
+pub fn rejoined(volume: &VolumeState, snapshot: &Snapshot) -> VolumeState {
+    let is_needed = |set: &SetMap| snapshot.sets().any(|id| id == set.id);
+    let (needed, others): (Vec<_>, Vec<_>) = volume.map.drained_sets().into_iter().partition(is_needed);
+    let (mut volume, least) = (volume.clone(), volume.map.live_sets().find_map(|set| set.least));
+    needed.into_iter().for_each(|set| put(&mut volume.map, SetMap { least, ..set }));
+    volume.map.set_internal(KEY, &others);
+    volume
+}
+
+/// One fault for each drained brick that snapshots need and that is unavailable.
+pub(crate) fn faults(volume: &VolumeState) -> Vec<Fault> {
+    let mut faults = Vec::new();
+    for set in volume.map.drained_sets().iter().filter(|set| count_snapshots(volume, set.id) > 0) {
+        for MemberMap { node_name, path, .. } in set.members.iter().filter(|it| !set.in_sync.contains(&it.brick)) {
+            let message = format!("the removed brick {node_name}:{path} holds images of snapshots, and is unavailable");
+            faults.push(Fault::new(Cause::DrainedBrickDown, message));
+        }
+    }
+    faults
+}
