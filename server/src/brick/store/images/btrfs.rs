@@ -3,7 +3,6 @@
 #![allow(unsafe_code)] // rustix has no wrappers for the ioctls of btrfs
 
 use crate::brick::store::fs::{self, File};
-use rustix::fs::{AtFlags, CWD, StatxFlags};
 use rustix::io::Errno;
 use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 use std::io;
@@ -22,6 +21,15 @@ struct VolumeArgs {
     name: [u8; NAME_BYTES],
 }
 
+/// `struct btrfs_ioctl_fs_info_args`
+#[repr(C)]
+struct FsInfo {
+    devices: [u64; 2],
+    uuid: [u8; 16],
+    rest: [u8; 992],
+}
+
+const FS_INFO: Opcode = opcode::read::<FsInfo>(0x94, 31);
 const SNAP_CREATE: Opcode = opcode::write::<VolumeArgs>(0x94, 1);
 const SUBVOL_CREATE: Opcode = opcode::write::<VolumeArgs>(0x94, 14);
 const SNAP_DESTROY: Opcode = opcode::write::<VolumeArgs>(0x94, 15);
@@ -60,13 +68,23 @@ pub fn destroy(path: &Path) -> io::Result<()> {
     call::<SNAP_DESTROY>(path, None)
 }
 
-/// The device of a brick's file system. Each subvolume has a device number of its own, so a brick that is one counts
-/// with the directory that holds it.
+/// The UUID of the btrfs that holds a file. `None` on other file systems.
+pub fn uuid_of(file: &File) -> io::Result<Option<u128>> {
+    if fs::fstatfs(file)?.f_type != libc::BTRFS_SUPER_MAGIC {
+        return Ok(None);
+    }
+    let mut info = FsInfo { devices: [0; 2], uuid: [0; 16], rest: [0; 992] };
+    // SAFETY: the request reads and writes one `struct btrfs_ioctl_fs_info_args`.
+    unsafe { ioctl(file.as_linux()?, Updater::<FS_INFO, FsInfo>::new(&mut info)) }?;
+    Ok(Some(u128::from_be_bytes(info.uuid)))
+}
+
+/// Identifies a brick's file system on its node. Each subvolume has a device number of its own, so on btrfs the number
+/// comes from the UUID.
 pub fn device_of(brick: &Path) -> io::Result<u64> {
-    let mount =
-        |path: &Path| rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::MNT_ID).map(|it| it.stx_mnt_id);
-    match brick.parent().filter(|_| is_subvolume(brick)) {
-        Some(parent) if mount(parent)? == mount(brick)? => device_of(parent),
-        _ => Ok(fs::stat(brick)?.st_dev),
+    let dir = File::open_with(brick, rustix::fs::OFlags::DIRECTORY)?;
+    match uuid_of(&dir)? {
+        Some(uuid) => Ok((uuid >> 64) as u64 ^ uuid as u64),
+        None => Ok(fs::fstat(&dir)?.st_dev),
     }
 }
