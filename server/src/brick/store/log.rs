@@ -1,6 +1,6 @@
 //! The effect log of a brick: two preallocated segments used in turn, one record for each effect, written
 //! before the effect is applied (PROTOCOL 1). A plain `pwrite` survives SIGKILL; space is taken when the
-//! brick is made, so a full disk cannot keep an effect from being logged.
+//! brick is made, so a full disk cannot keep an effect from being logged. On btrfs that takes `on_full_disk`.
 //!
 //! Segment: 32 bytes of header (magic, version, generation), then records of
 //! (length u32, crc32c u32, postcard bytes); a zero length ends the segment.
@@ -31,6 +31,7 @@ pub struct EffectLog {
     generation: u64,
     end: u64,
     buffer: Vec<u8>,
+    make_room: Box<dyn Fn() -> bool + Send + Sync>,
     /// What the current segment began with is on the disk, or nobody has to rely on it.
     is_head_flushed: Arc<AtomicBool>,
     /// That could not be written. The kernel says so once: what a later flush says of the same pages is nothing.
@@ -96,6 +97,7 @@ impl EffectLog {
                 generation,
                 end,
                 buffer,
+                make_room: Box::new(|| false),
                 is_head_flushed,
                 has_failed,
                 #[cfg(test)]
@@ -103,6 +105,20 @@ impl EffectLog {
             },
             effects,
         ))
+    }
+
+    /// A write that fails with ENOSPC is repeated as long as `make_room` frees some space.
+    pub fn on_full_disk(&mut self, make_room: impl Fn() -> bool + Send + Sync + 'static) {
+        self.make_room = Box::new(make_room);
+    }
+
+    fn write(&self, segment: usize, bytes: &[u8], offset: u64) -> Result<(), Errno> {
+        loop {
+            match self.segments[segment].write_all_at(bytes, offset).map_err(Errno::from) {
+                Err(Errno::ENOSPC) if (self.make_room)() => {}
+                written => return written,
+            }
+        }
     }
 
     /// Every record, oldest first.
@@ -162,11 +178,10 @@ impl EffectLog {
             return Err(Errno::EIO);
         }
         let next = 1 - self.current;
-        let file = &self.segments[next];
         // The end mark first: a crash before the header leaves the old generation with no records.
-        file.write_all_at(&[0u8; 8], HEADER_BYTES)?;
+        self.write(next, &[0u8; 8], HEADER_BYTES)?;
         self.generation += 1;
-        file.write_all_at(&header(self.generation), 0)?;
+        self.write(next, &header(self.generation), 0)?;
         self.current = next;
         self.end = HEADER_BYTES;
         for (index, effect) in kept.iter().enumerate() {
@@ -205,7 +220,7 @@ impl EffectLog {
             self.buffer = buffer;
             return Err(Errno::EFBIG);
         }
-        self.segments[self.current].write_all_at(&buffer, self.end)?;
+        self.write(self.current, &buffer, self.end)?;
         self.end += u64::from(length) + 8;
         #[cfg(test)]
         {

@@ -138,12 +138,13 @@ impl BrickStore for PosixStore {
     }
 
     fn space(&self) -> Result<Space, Errno> {
+        let delayed = self.btrfs.as_ref().map_or(0, |btrfs| btrfs.delayed_bytes());
         let s = fs::fstatvfs(&self.root).map_err(errno)?;
         let bytes = |blocks: u64| blocks.saturating_mul(s.f_frsize);
         Ok(Space {
             total_bytes: bytes(s.f_blocks),
-            free_bytes: bytes(s.f_bfree),
-            available_bytes: bytes(s.f_bavail),
+            free_bytes: bytes(s.f_bfree).saturating_sub(delayed),
+            available_bytes: bytes(s.f_bavail).saturating_sub(delayed),
             total_inodes: s.f_files,
             free_inodes: s.f_ffree,
         })

@@ -2,15 +2,18 @@
 //!
 //! The `reserve` only stops BrickFS's own writes. Starting a brick, and removing a file that may still be open, need a few
 //! blocks, so without the ballast nobody could make room through a mount. The empty files in `.brickfs/spare` hold
-//! back inodes in the same way.
+//! back inodes in the same way. On btrfs, `btrfs_space` manages the file.
 
 use super::apply::unless;
+use super::btrfs_space::BtrfsSpace;
 use super::errno;
 use crate::brick::records::effect::Step;
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::log::EffectLog;
 use brickfs_common::errno::Errno;
 use rustix::fs::{AtFlags, FallocateFlags, Mode, OFlags};
 use rustix::io::Errno as Sys;
+use std::sync::Arc;
 
 const BALLAST_BYTES: u64 = 1 << 20;
 /// The ballast is only allocated while this much is available, so that it never takes the last blocks itself.
@@ -22,6 +25,7 @@ const REFILL_ABOVE_INODES: u64 = 8 * SPARE_INODES;
 /// The ballast file of one brick.
 pub(super) struct Ballast {
     dot_dir: File,
+    btrfs: Option<Arc<BtrfsSpace>>,
     /// The ballast must be allocated as soon as there is room.
     is_due: bool,
     /// The same for the spare inodes.
@@ -30,11 +34,21 @@ pub(super) struct Ballast {
 
 impl Ballast {
     /// Allocates the ballast, or releases it if the disk is full.
-    pub(super) fn open(dot_dir: &File) -> Result<Ballast, Errno> {
-        let mut ballast = Ballast { dot_dir: dot_dir.try_clone()?, is_due: true, are_spares_due: true };
-        ballast.release();
+    pub(super) fn open(dot_dir: &File, btrfs: Option<Arc<BtrfsSpace>>) -> Result<Ballast, Errno> {
+        let mut ballast = Ballast { dot_dir: dot_dir.try_clone()?, btrfs, is_due: true, are_spares_due: true };
+        if ballast.btrfs.is_none() {
+            ballast.release();
+        }
         ballast.refill();
         Ok(ballast)
+    }
+
+    /// Lets a log use the ballast where its preallocation does not guarantee a write.
+    pub(super) fn protect(&self, mut log: EffectLog) -> EffectLog {
+        if let Some(btrfs) = self.btrfs.clone() {
+            log.on_full_disk(move || btrfs.release_piece());
+        }
+        log
     }
 
     fn available_bytes(&self) -> Option<u64> {
@@ -76,6 +90,9 @@ impl Ballast {
 
     /// Gives the space to the file system if that is full. Returns whether any was freed.
     fn release(&mut self) -> bool {
+        if let Some(btrfs) = &self.btrfs {
+            return btrfs.release_piece();
+        }
         if self.available_bytes().is_none_or(|bytes| bytes >= BALLAST_BYTES) {
             return false;
         }
@@ -91,6 +108,11 @@ impl Ballast {
     /// Allocates a ballast that was released, once the disk has room again. Also releases the spare inodes if they are
     /// needed, because record files that are no steps need inodes too.
     pub(super) fn refill(&mut self) {
+        if let Some(btrfs) = &self.btrfs {
+            return btrfs
+                .adjust_ballast()
+                .unwrap_or_else(|error| tracing::debug!("cannot resize the ballast: {error}"));
+        }
         self.release_spares();
         if self.are_spares_due {
             if self.free_inodes().is_some_and(|free| free < REFILL_ABOVE_INODES) {

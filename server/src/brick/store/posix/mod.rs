@@ -26,6 +26,7 @@ mod attributes;
 pub mod bad_copy;
 mod ballast;
 mod blocks;
+mod btrfs_space;
 mod changes;
 mod claims;
 mod condition;
@@ -115,6 +116,7 @@ pub struct PosixStore {
     /// The limits of that file system.
     pub limits: FsLimits,
     ballast: ballast::Ballast,
+    btrfs: Option<Arc<btrfs_space::BtrfsSpace>>,
     /// The brick's format allows the compact form of object metadata.
     has_compact_meta: bool,
     upgrade: upgrade::Upgrade,
@@ -196,7 +198,8 @@ impl PosixStore {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let root = Arc::new(fs::open(path, flags, Mode::empty()).map_err(errno)?);
         let dot = Arc::new(open_dir(&root, DOT_DIR.as_bytes())?);
-        let ballast = ballast::Ballast::open(&dot)?;
+        let btrfs = btrfs_space::BtrfsSpace::open(path, &root)?;
+        let ballast = ballast::Ballast::open(&dot, btrfs.clone())?;
         let mut missing = Vec::new();
         let mut sub = |name: &'static str| match open_dir(&dot, name.as_bytes()) {
             Err(Errno::ENOENT) => {
@@ -215,11 +218,12 @@ impl PosixStore {
             path: path.to_owned(),
             device,
             limits: fs_limits::probe(&dot).map_err(errno)?,
+            log: ballast.protect(log),
             ballast,
+            btrfs,
             has_compact_meta: has_compact_meta(path),
             upgrade: upgrade::Upgrade::new(has_cluster_7(path)),
             upgrade_8: upgrade::Upgrade::new(has_cluster_8(path)),
-            log,
             keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
             disk,
             syncing: syncing::Syncing::of(&root, device, disk_error)?,
@@ -292,7 +296,7 @@ impl PosixStore {
 
     /// Continues with another effect log, see `conversion`.
     pub fn replace_log(&mut self, log: EffectLog) {
-        self.log = log;
+        self.log = self.ballast.protect(log);
     }
 
     /// The value of `META_XATTR` for an object on this brick.
