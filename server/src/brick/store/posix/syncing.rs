@@ -9,6 +9,7 @@
 //! | It forgets the error when it evicts a closed file's inode. | The sync of a file that was closed since the last flush is a flush. |
 //! | Before 5.8, `syncfs` reports no write-back errors. | Each open file is checked after a flush, and before it is closed. |
 //! | Before 5.17, `syncfs` reports no journal errors. | A flush ends with a journal commit through fsync. |
+//! | On an unknown file system, `syncfs` may do nothing, as on a suspended ZFS pool. | The same, and a sync also calls fsync for its objects. |
 
 use super::disk_error::{DiskError, lock};
 use super::{PosixStore, errno, open_dir};
@@ -37,6 +38,7 @@ const FILE_TURNS: usize = 256;
 /// What a brick's syncs need to know of its file system.
 pub(super) struct Syncing {
     keeps_order: bool,
+    trusts_syncfs: bool,
     syncfs_misses_data_errors: bool,
     syncfs_misses_journal_errors: bool,
     /// Recently closed files, each with the number of the first flush that covers its writes.
@@ -100,10 +102,11 @@ impl SyncCalls {
 
 impl Syncing {
     pub(super) fn of(root: &File, device: u64, error: DiskError) -> Result<Syncing, Errno> {
-        let keeps_order = match fs::fstatfs(root).map_err(errno)?.f_type {
-            libc::XFS_SUPER_MAGIC | libc::TMPFS_MAGIC => true,
-            libc::EXT4_SUPER_MAGIC => has_journal(device).unwrap_or(false),
-            _ => false,
+        let (keeps_order, trusts_syncfs) = match fs::fstatfs(root).map_err(errno)?.f_type {
+            libc::XFS_SUPER_MAGIC | libc::TMPFS_MAGIC => (true, true),
+            libc::EXT4_SUPER_MAGIC => (has_journal(device).unwrap_or(false), true),
+            libc::BTRFS_SUPER_MAGIC => (false, true),
+            _ => (false, false),
         };
         let calls = SyncCalls {
             root: open_dir(root, b".")?,
@@ -116,8 +119,9 @@ impl Syncing {
         };
         Ok(Syncing {
             keeps_order,
+            trusts_syncfs,
             syncfs_misses_data_errors: is_older(&fs::kernel_release(root), (5, 8)),
-            syncfs_misses_journal_errors: is_older(&fs::kernel_release(root), (5, 17)),
+            syncfs_misses_journal_errors: !trusts_syncfs || is_older(&fs::kernel_release(root), (5, 17)),
             closed: LruCache::sparse(CLOSED_MAX),
             others_covered_by: 0,
             calls: Arc::new(calls),
@@ -211,9 +215,20 @@ pub fn fsyncer(store: &mut PosixStore, gfid: &Gfid, data_only: bool) -> Result<F
 
 /// Work that puts objects on the disk as they are now, with their names and the log; may sleep.
 pub fn syncer(store: &mut PosixStore, objects: &[Gfid]) -> Flush {
+    if !store.syncing.trusts_syncfs {
+        return flush_and_fsync(store, objects);
+    }
     let Some((files, log)) = open_to_sync(store, objects) else { return flusher(store) };
     let (calls, flush) = (store.syncing.calls.clone(), flusher_for(store, objects));
     Box::new(move || flush().and_then(|()| calls.commit(&files, &log)))
+}
+
+/// A sync on an unknown file system. Objects beyond the limit and those that cannot be opened, such as deleted ones, rely on
+/// the flush, which ends with an fsync of the log. An error here would fail the whole brick.
+fn flush_and_fsync(store: &mut PosixStore, objects: &[Gfid]) -> Flush {
+    let files: Vec<_> = objects.iter().filter_map(|gfid| open(store, gfid).ok()?).take(OBJECTS_MAX).collect();
+    let (calls, flush) = (store.syncing.calls.clone(), flusher(store));
+    Box::new(move || flush().and_then(|()| files.iter().try_for_each(|file| calls.on_file(file, fs::fsync))))
 }
 
 /// The objects and the log. `None`: that will not do, or one of them cannot be opened.
