@@ -19,19 +19,15 @@ const CHECKPOINT_POLL: Duration = Duration::from_millis(200);
 pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
     let mut state = volume.lock();
     let is_wanted = has_checksums(&state.map.options);
-    // An image keeps the ledger that it was made with, also one that failed to open. Building one would read all of its data.
-    let is_snapshot = split_name(&state.map.name).1.is_some();
+    if split_name(&state.map.name).1.is_some() {
+        // The ledger of an image is frozen.
+        return;
+    }
     let mut bricks = Vec::new();
     // An older release would change files without updating the ledger.
     for engine in state.bricks().filter(|engine| !engine.has_failed() && engine.disk().refuses_older_releases()) {
         let (disk, jobs) = (engine.disk(), engine.jobs().clone());
-        bricks.push((
-            engine.id(),
-            disk.checksums().clone(),
-            disk.flusher(),
-            jobs,
-            disk.has_cluster_8() && !is_snapshot,
-        ));
+        bricks.push((engine.id(), disk.checksums().clone(), disk.flusher(), jobs, disk.has_cluster_8()));
     }
     drop(state);
     let budget =
@@ -40,9 +36,8 @@ pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
         if may_extend {
             checksums.allow_extended_forms();
         }
-        match is_wanted || (is_snapshot && checksums.is_on()) {
+        match is_wanted {
             true => checksums.keep_up(budget, checkpoint, flush),
-            false if is_snapshot => {}
             false => checksums.turn_off(),
         }
         if checksums.has_work() && !jobs.is_running(JobKind::Checksums) {

@@ -117,14 +117,15 @@ pub fn open_store(
     find_brick(map, set, member, now)?;
     let _locked = crate::brick::lifecycle::conversion::lock_brick(path)?;
     check_copy(path)?;
-    if split_name(&map.name).1.is_some() {
+    let is_image = split_name(&map.name).1.is_some();
+    if is_image {
         images::skip_recovery(path)?;
     }
     crate::brick::store::format::note_layout(path, map)?;
     let disk_error = DiskError::recover(member, notes)?;
     let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
-    let mut store = PosixStore::open(path, set.id, log, disk_error).map_err(open_error)?;
+    let mut store = PosixStore::open_as(path, set.id, log, disk_error, is_image).map_err(open_error)?;
     let effects = convert(&mut store, set, member.brick, effects)?;
     Ok((store, effects))
 }

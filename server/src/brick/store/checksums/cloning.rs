@@ -82,6 +82,10 @@ fn stored_run(
     Range { start, end }: Range<u64>,
     size: u64,
 ) -> Result<Option<(Run, u64)>, Errno> {
+    if ledger.has_lost_row(gfid)? {
+        let end = end.min(start + STEP_PIECES);
+        return Ok(Some((Run::Sums(ledger.expected(gfid, &(start..end))?), end)));
+    }
     // If the file has been resized since the clone got its size, the two do not have the same last piece.
     let end = match ledger.size_for_reader(gfid, file)? {
         Some(own) if own == size => end,

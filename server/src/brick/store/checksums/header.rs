@@ -95,6 +95,8 @@ pub struct Header {
     /// The last generation that this process has synced, and the one that its intents wait for.
     synced: u64,
     awaited: u64,
+    /// It belongs to a sealed image, so changes stay in memory.
+    pub is_frozen: bool,
 }
 
 /// A copy of the header that has been written, and has to be synced.
@@ -118,16 +120,41 @@ pub fn has_stamp(dot: &File) -> bool {
     fs::fgetxattr(dot, STAMP_XATTR, &mut [0; 32]).map_err(errno) != Err(Errno::ENODATA)
 }
 
+/// The ledger's ID and the least generation of its header. `None` if the stamp is missing or invalid.
+pub fn read_stamp(dot: &File) -> Result<Option<(u64, u64)>, Errno> {
+    let mut stamp = [0; 32];
+    let length = match fs::fgetxattr(dot, STAMP_XATTR, &mut stamp).map_err(errno) {
+        Err(Errno::ENODATA) => return Ok(None),
+        length => length?,
+    };
+    let decoded = postcard::from_bytes::<(u8, u64, u64)>(&stamp[..length]).ok();
+    Ok(decoded.and_then(|(version, id, least)| (version == VERSION).then_some((id, least))))
+}
+
 impl Header {
     pub fn new(dir: Directory) -> Header {
-        Header { dir, state: State::default(), written: State::default(), spare: 0, synced: 0, awaited: 0 }
+        Header {
+            dir,
+            state: State::default(),
+            written: State::default(),
+            spare: 0,
+            synced: 0,
+            awaited: 0,
+            is_frozen: false,
+        }
+    }
+
+    /// The header of a sealed image. The tables are valid without one. Without a stamp they are not, and repairs seal
+    /// their replacements with the ID 0.
+    pub fn frozen(dot: &Arc<File>) -> Result<Header, Errno> {
+        let id = read_stamp(dot)?.map_or(0, |(id, _)| id);
+        let header = Header::read(dot).unwrap_or_else(|| Header::new(Directory { dot: dot.clone(), id }));
+        Ok(Header { is_frozen: true, ..header })
     }
 
     /// The header of a brick's ledger, if it has a valid one. Its intents belong to period 0.
     pub fn read(dot: &Arc<File>) -> Option<Header> {
-        let mut stamp = [0; 32];
-        let length = fs::fgetxattr(dot, STAMP_XATTR, &mut stamp).ok()?;
-        let (VERSION, id, least) = postcard::from_bytes::<(u8, u64, u64)>(&stamp[..length]).ok()? else { return None };
+        let (id, least) = read_stamp(dot).ok()??;
         let dir = Directory { dot: dot.clone(), id };
         let read = |copy: usize| Some((State::decode(&dir, &dir.read(COPIES[copy]).ok()?)?, copy));
         let (state, copy) = (0..2).filter_map(read).max_by_key(|(state, _)| state.generation)?;
@@ -139,6 +166,7 @@ impl Header {
             spare: 1 - copy,
             synced: 0,
             awaited: 0,
+            is_frozen: false,
         })
     }
 
@@ -176,6 +204,9 @@ impl Header {
 
     /// Stores the header durably.
     pub fn save(&mut self) -> Result<(), Errno> {
+        if self.is_frozen {
+            return Ok(());
+        }
         let copy = self.begin_save()?;
         copy.file.sync_data()?;
         self.end_save(copy)

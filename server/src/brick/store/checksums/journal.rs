@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-const NAME: &str = "journal";
+pub const NAME: &str = "journal";
 /// A file's first ranges in a period are exact. Later ones are rounded to 16 MiB, so a busy file rarely needs a record.
 const EXACT_RECORDS: u32 = 32;
 const REGION_PIECES: u64 = 4096;

@@ -112,6 +112,25 @@ impl Ledger {
         Ok(ledger)
     }
 
+    /// The ledger of a sealed image. It neither writes nor hashes, so it can be open several times. Checksums that are lost
+    /// count as `POISON`, because computing them again would make damaged data valid.
+    pub fn frozen(header: Header) -> Result<Ledger, Errno> {
+        let mut ledger = Ledger::new(header, BTreeSet::new())?;
+        ledger.rows.freeze();
+        ledger.backlog.walk_from(ledger.header.state.progress.walk);
+        ledger.is_active = true;
+        Ok(ledger)
+    }
+
+    pub fn is_frozen(&self) -> bool {
+        self.header.is_frozen
+    }
+
+    /// Whether an image lacks a row that it would have for a file with data.
+    pub fn has_lost_row(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        Ok(self.is_frozen() && self.rows.get(gfid)?.is_none() && (!self.backlog.doubts(gfid) || self.rows.has_loss()))
+    }
+
     /// Precedes the first change. What the last process left in the page cache becomes durable.
     pub fn activate(&mut self) -> Result<(), Errno> {
         if !self.is_active {
@@ -254,6 +273,9 @@ impl Ledger {
         if let Some(size) = self.known_size(gfid, || file.size().unwrap_or(u64::MAX))? {
             return Ok(Some(size));
         }
+        if self.is_frozen() {
+            return self.has_lost_row(gfid)?.then(|| file.size()).transpose();
+        }
         match file.size() {
             Ok(0) if self.rows.get(gfid)?.is_none() && self.marked(gfid, ALL).is_empty() => Ok(None),
             Ok(size) if objects::is_current(&self.dir.dot, gfid, file) == Some(true) => {
@@ -285,12 +307,19 @@ impl Ledger {
 
     /// The checksums of some pieces. Those of a lost page are queued for hashing.
     pub fn expected(&mut self, gfid: &Gfid, pieces: &Range<u64>) -> Result<Vec<Sum>, Errno> {
+        if self.has_lost_row(gfid)? {
+            return Ok(pieces.clone().map(|_| POISON).collect());
+        }
         let Some(row) = self.rows.get(gfid)? else { return Ok(pieces.clone().map(|_| UNKNOWN).collect()) };
-        let (sums, mut lost) = (self.sums.get(gfid, row, pieces), Ranges::default());
+        let (mut sums, mut lost) = (self.sums.get(gfid, row, pieces), Ranges::default());
         for (piece, sum) in (pieces.start..pieces_of(&(0..row.size)).end).zip(&sums) {
             if *sum == UNKNOWN && !row.unknown.contains(piece) {
                 lost.insert(only(piece));
             }
+        }
+        if self.is_frozen() {
+            lost.within(ALL).flatten().for_each(|piece| sums[(piece - pieces.start) as usize] = POISON);
+            return Ok(sums);
         }
         lost.all().iter().try_for_each(|pieces| self.rows.update(gfid, |row| row.forget(pieces.clone())))?;
         Ok(sums)

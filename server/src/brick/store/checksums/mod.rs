@@ -6,6 +6,7 @@
 //! | `bad_blocks` | lets a change pass a block that the disk cannot read |
 //! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
+//! | `unsaved` | completes the ledger in the snapshot of a subvolume |
 //! | `upkeep`, `backlog`, `walk` | checkpoints, and the background work that completes the ledger |
 //! | `ledger` | the open ledger and its recovery |
 //! | `rows`, `intents` | the cache of tables, and the write intents in the header |
@@ -31,11 +32,14 @@ mod sums;
 mod table;
 #[cfg(test)]
 mod tests;
+mod unsaved;
 mod upkeep;
 mod verify;
 mod walk;
 
+use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::images::btrfs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use header::Header;
@@ -50,6 +54,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+pub use unsaved::Unsaved;
 pub use upkeep::Checkpoint;
 
 /// The error for data that does not match its checksums. Unlike EIO, it does not mean that the disk has failed.
@@ -126,7 +131,7 @@ impl Slot {
     fn run<T>(&mut self, work: impl FnOnce(&mut Ledger) -> Result<T, Errno>) -> Result<Option<T>, Errno> {
         let Mode::On(ledger) = &mut self.mode else { return Ok(None) };
         match work(ledger) {
-            Err(error) if !directory::is_transient(error) => {
+            Err(error) if !directory::is_transient(error) && !ledger.is_frozen() => {
                 self.give_up(error);
                 Ok(None)
             }
@@ -136,6 +141,9 @@ impl Slot {
 
     /// The same, but it also fails if data must not change.
     fn before_change<T>(&mut self, work: impl FnOnce(&mut Ledger) -> Result<T, Errno>) -> Result<Option<T>, Errno> {
+        if matches!(&self.mode, Mode::On(ledger) if ledger.is_frozen()) {
+            return Err(Errno::EROFS);
+        }
         let result = self.run(work)?;
         if matches!(self.mode, Mode::Revoking) {
             self.revoke()?;
@@ -178,17 +186,7 @@ pub(super) struct Owner(Checksums);
 impl Owner {
     /// `dot` is the brick's `.brickfs`. Call `load` next.
     pub fn new(brick: &Path, dot: Arc<File>) -> Owner {
-        let slot = Mutex::new(Slot {
-            brick: brick.to_owned(),
-            dot: dot.clone(),
-            mode: Mode::Revoking,
-            kept: Marks::default(),
-            kept_sizes: WrongSizes::default(),
-            may_extend: false,
-            problem: None,
-        });
-        let (upkeep, intents, is_last_copy) = Default::default();
-        Owner(Checksums(Arc::new(Shared { dot, upkeep, intents, slot, is_last_copy })))
+        Owner(Checksums::new(brick, dot))
     }
 
     /// Opens the brick's ledger, if it has one.
@@ -223,6 +221,48 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Checksums {
+    fn new(brick: &Path, dot: Arc<File>) -> Checksums {
+        let slot = Mutex::new(Slot {
+            brick: brick.to_owned(),
+            dot: dot.clone(),
+            mode: Mode::Revoking,
+            kept: Marks::default(),
+            kept_sizes: WrongSizes::default(),
+            may_extend: false,
+            problem: None,
+        });
+        let (upkeep, intents, is_last_copy) = Default::default();
+        Checksums(Arc::new(Shared { dot, upkeep, intents, slot, is_last_copy }))
+    }
+
+    /// The frozen checksums of a sealed image, which may be open elsewhere too.
+    pub fn of_image(image: &Path) -> Result<Checksums, Errno> {
+        let checksums = Checksums::new(image, Arc::new(File::open(image.join(DOT_DIR))?));
+        checksums.load_frozen().map(|()| checksums)
+    }
+
+    /// Opens the ledger of a sealed image, if it was made with one. See `Ledger::frozen`.
+    pub(super) fn load_frozen(&self) -> Result<(), Errno> {
+        let Slot { brick, dot, mode, .. } = &mut *self.lock();
+        let has_files = fs::exists(brick.join(DOT_DIR).join(directory::LEDGER))?;
+        // Release 0.3.0 deleted the ledger in the image of a subvolume, and left its stamp.
+        *mode = match has_files || (header::has_stamp(dot) && !btrfs::is_subvolume(brick)) {
+            true => Mode::On(Box::new(Ledger::frozen(Header::frozen(dot)?)?)),
+            false => Mode::Off,
+        };
+        Ok(())
+    }
+
+    fn is_frozen(&self) -> bool {
+        self.with(|ledger| ledger.is_frozen()) == Some(true)
+    }
+
+    /// What a snapshot of the brick's subvolume will lack of the ledger. No data may change until that is taken.
+    pub fn unsaved(&self) -> Result<Unsaved, Errno> {
+        self.drop_outdated()?;
+        Ok(self.with(Unsaved::of).transpose()?.unwrap_or_default())
+    }
+
     fn lock(&self) -> MutexGuard<'_, Slot> {
         lock(&self.0.slot)
     }

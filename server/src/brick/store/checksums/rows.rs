@@ -44,6 +44,7 @@ pub struct Rows {
     totals: BTreeMap<TableId, Totals>,
     outdated: BTreeMap<TableId, Outdated>,
     has_lost_table: bool,
+    is_frozen: bool,
 }
 
 impl Rows {
@@ -62,7 +63,13 @@ impl Rows {
             totals,
             outdated,
             has_lost_table: false,
+            is_frozen: false,
         }
+    }
+
+    /// From now on, top tables are read without being listed, and a damaged table counts as empty but is not deleted.
+    pub fn freeze(&mut self) {
+        self.is_frozen = true;
     }
 
     fn cached(&self, id: TableId) -> Result<&Table, Errno> {
@@ -115,11 +122,15 @@ impl Rows {
             return Ok(());
         }
         let listed = id.parent().map(|parent| self.cached(parent).map(|it| it.part(id))).transpose()?;
-        let has_file = listed.map_or(self.stored.contains(&id), |totals| totals.files > 0);
+        let has_file = listed.map_or(self.is_frozen || self.stored.contains(&id), |totals| totals.files > 0);
         let table = match has_file.then(|| self.dir.read(&id.name()).map(|it| Table::decode(&self.dir, id, &it))) {
             None => Table::default(),
             Some(Ok(Some(table))) => table,
             Some(Err(error)) if is_transient(error) => return Err(error),
+            Some(read) if self.is_frozen => {
+                self.has_lost_table |= listed.is_some() || !matches!(read, Err(Errno::ENOENT));
+                Table::default()
+            }
             Some(Ok(None) | Err(_)) => {
                 // Its files will change without intents, so it must never be read again.
                 self.dir.remove(&id.name())?;
@@ -294,6 +305,16 @@ impl Rows {
     /// Whether a table was found missing or damaged since the last call.
     pub fn take_loss(&mut self) -> bool {
         std::mem::take(&mut self.has_lost_table)
+    }
+
+    /// The same without resetting it.
+    pub fn has_loss(&self) -> bool {
+        self.has_lost_table
+    }
+
+    /// Encodes the changed tables as they are, in the order of their IDs.
+    pub fn encode_dirty(&self) -> Result<Vec<Encoded>, Errno> {
+        self.dirty.iter().map(|(id, (table, _))| Ok((*id, table.encode(&self.dir, *id)?))).collect()
     }
 
     /// Encodes the changed tables for a checkpoint, in the order of their IDs.

@@ -166,6 +166,17 @@ impl Sums {
         self.dir.remove(&file_name(gfid)).ok();
     }
 
+    /// A cache with copies of the changed pages only.
+    pub fn copy_dirty(&self) -> Sums {
+        Sums { dirty: self.dirty.clone(), ..Sums::new(self.dir.clone()) }
+    }
+
+    /// Writes the changed pages into another copy of the ledger.
+    pub fn write_to(mut self, dir: Directory) -> Result<(), Errno> {
+        self.dir = dir;
+        self.dirty_pages().into_iter().try_for_each(|page| self.write_page(page))
+    }
+
     pub fn dirty_pages(&self) -> Vec<PageId> {
         self.dirty.keys().copied().collect()
     }

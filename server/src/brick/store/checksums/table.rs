@@ -204,6 +204,10 @@ impl Table {
     pub fn snapshot(&mut self, dir: &Directory, id: TableId) -> Result<Option<Vec<u8>>, Errno> {
         self.rows.values_mut().for_each(|row| row.stored_size = row.size);
         self.parts.take_if(|_| self.totals.files == 0);
+        self.encode(dir, id)
+    }
+
+    pub fn encode(&self, dir: &Directory, id: TableId) -> Result<Option<Vec<u8>>, Errno> {
         match &self.parts {
             Some(parts) => dir.encode(&id.split_place(), parts).map(Some),
             None => (!self.rows.is_empty()).then(|| dir.encode(&id.name(), &self.rows)).transpose(),

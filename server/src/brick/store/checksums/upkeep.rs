@@ -48,6 +48,9 @@ impl Checksums {
     /// Creates the ledger if there is none, works on its backlog for up to `budget`, and takes a checkpoint. `flush`
     /// flushes the brick. Failures show in `status`.
     pub fn keep_up(&self, budget: Duration, checkpoint: Checkpoint, flush: Flush) {
+        if self.is_frozen() {
+            return;
+        }
         let _turn = lock(&self.0.upkeep);
         self.store_intents();
         match self.step(|ledger| ledger.activate().and_then(|()| ledger.header.write_changes())) {
@@ -107,6 +110,9 @@ impl Checksums {
 
     /// Stores everything before the brick is closed.
     pub(in crate::brick::store) fn shut_down(&self, flush: Flush) {
+        if self.is_frozen() {
+            return;
+        }
         let _turn = lock(&self.0.upkeep);
         backlog::finish_visits(self);
         if self.checkpoint(Checkpoint::Complete, flush).is_ok() {
@@ -143,11 +149,17 @@ impl Checksums {
         self.with(step).unwrap_or(Err(Errno::ESTALE))
     }
 
-    fn checkpoint(&self, checkpoint: Checkpoint, flush: Flush) -> Result<(), Errno> {
+    /// Drops the checksums that a crash has outdated, where no use of their tables has done so yet.
+    pub(super) fn drop_outdated(&self) -> Result<(), Errno> {
         while let Some(top) = self.with(|ledger| ledger.rows.outdated()).flatten() {
             self.read_ahead(top);
             self.run(|ledger| ledger.rows.get(&top.first()).map(drop))?;
         }
+        Ok(())
+    }
+
+    fn checkpoint(&self, checkpoint: Checkpoint, flush: Flush) -> Result<(), Errno> {
+        self.drop_outdated()?;
         let (dir, tables, pages) =
             self.step(|ledger| Ok((ledger.dir.clone(), ledger.begin_checkpoint()?, ledger.sums.dirty_pages())))?;
         pages.into_iter().try_for_each(|page| self.step(|ledger| ledger.sums.write_page(page)))?;

@@ -10,6 +10,7 @@ pub mod btrfs;
 pub mod swap;
 
 use crate::brick::store::Space;
+use crate::brick::store::checksums::Unsaved;
 use crate::brick::store::format::{self, BrickIdentity, DOT_DIR};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::log::EffectLog;
@@ -25,7 +26,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 /// What an image keeps of its brick's `.brickfs`.
-const KEPT: [&str; 7] = ["handles", "orphans", "limbo", "claims", "pending", "commits", "parked"];
+const KEPT: [&str; 8] = ["ledger", "handles", "orphans", "limbo", "claims", "pending", "commits", "parked"];
 
 /// Room that a copy leaves above the brick's reserve, so that it fails before programs do.
 const MARGIN_BYTES: u64 = 32 << 20;
@@ -60,14 +61,23 @@ pub fn remove(path: &Path) -> io::Result<()> {
 pub fn create(path: &Path, identity: &BrickIdentity, now: Timestamp, has_checksums: bool) -> anyhow::Result<TreeClone> {
     fs::create_dir(path)?;
     format::initialise(path, identity, now)?;
-    Ok(TreeClone::new(open(path, identity.set)?, has_checksums)?)
+    Ok(TreeClone::new(open_unsealed(path, identity.set)?, has_checksums)?)
 }
 
-/// Opens an image for copying.
+/// Opens a sealed image for reading.
 pub fn open(path: &Path, set: SetId) -> anyhow::Result<PosixStore> {
+    open_as(path, set, true)
+}
+
+/// Opens an image that is being built.
+pub fn open_unsealed(path: &Path, set: SetId) -> anyhow::Result<PosixStore> {
+    open_as(path, set, false)
+}
+
+fn open_as(path: &Path, set: SetId, is_sealed: bool) -> anyhow::Result<PosixStore> {
     skip_recovery(path)?;
     let (log, _) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
-    PosixStore::open(path, set, log, Default::default())
+    PosixStore::open_as(path, set, log, Default::default(), is_sealed)
         .map_err(|error| anyhow!("cannot open {}: {error}", path.display()))
 }
 
@@ -86,7 +96,7 @@ pub fn has_reflinks(brick: &Path) -> bool {
 }
 
 /// Turns the snapshot of a subvolume into an image: it keeps the files, and gets a log and an identity of its own.
-pub fn adopt(path: &Path, identity: &BrickIdentity) -> anyhow::Result<()> {
+pub fn adopt(path: &Path, identity: &BrickIdentity, checksums: Unsaved) -> anyhow::Result<()> {
     let dot = path.join(DOT_DIR);
     for (entry, kind) in fs::read_dir(dot.clone())?.collect::<io::Result<Vec<_>>>()? {
         match KEPT.iter().any(|kept| entry.ends_with(kept)) {
@@ -96,6 +106,7 @@ pub fn adopt(path: &Path, identity: &BrickIdentity) -> anyhow::Result<()> {
         }
     }
     ["tmp", "clients"].iter().try_for_each(|name| fs::create_dir(dot.join(name)))?;
+    checksums.store(&dot)?;
     EffectLog::create(&dot.join("log"))?;
     format::write_format(&dot, identity)
 }

@@ -195,6 +195,17 @@ fn open_dir(at: &File, name: &[u8]) -> Result<File, Errno> {
 impl PosixStore {
     /// Opens the brick's directories around an open log.
     pub fn open(path: &Path, set: SetId, log: EffectLog, disk_error: DiskError) -> Result<PosixStore, Errno> {
+        PosixStore::open_as(path, set, log, disk_error, false)
+    }
+
+    /// The same. With `is_sealed`, the brick is a finished image, whose file data and checksums are frozen.
+    pub fn open_as(
+        path: &Path,
+        set: SetId,
+        log: EffectLog,
+        disk_error: DiskError,
+        is_sealed: bool,
+    ) -> Result<PosixStore, Errno> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let root = Arc::new(fs::open(path, flags, Mode::empty()).map_err(errno)?);
         let dot = Arc::new(open_dir(&root, DOT_DIR.as_bytes())?);
@@ -261,13 +272,16 @@ impl PosixStore {
             bucket: Default::default(),
             empty_at: Default::default(),
         };
-        store.recover(&missing)?;
+        store.recover(&missing, is_sealed)?;
         Ok(store)
     }
 
     /// Takes over what the last process has left. `missing` are the directories that had to be created.
-    fn recover(&mut self, missing: &[&str]) -> Result<(), Errno> {
-        self.checksums.load(self.mount.lost_power());
+    fn recover(&mut self, missing: &[&str], is_sealed: bool) -> Result<(), Errno> {
+        match is_sealed {
+            true => self.checksums.load_frozen()?,
+            false => self.checksums.load(self.mount.lost_power()),
+        }
         if self.mount.follows_crash() {
             self.syncing.note_crash();
         }

@@ -157,6 +157,8 @@ impl Imaging {
         let mut clone = (!is_subvolume).then(create).transpose().map_err(failed)?;
         let epoch = self.follow(&mut clone).await?;
         let before = site.with(|engine| snapshots::stamp(engine))?;
+        let checksums = site.with(|engine| engine.disk().checksums().clone())?;
+        let unsaved = is_subvolume.then(|| checksums.unsaved()).transpose().map_err(failed)?.unwrap_or_default();
         match &mut clone {
             Some(clone) => self.capture(clone)?,
             None => btrfs::snapshot(&self.brick, &path).map_err(failed)?,
@@ -168,7 +170,7 @@ impl Imaging {
         while site.report(ImageState::Captured)? != Order::Seal {
             site.sleep(POLL_EVERY).await;
         }
-        clone.map_or_else(|| images::adopt(&path, &self.identity), TreeClone::finish).map_err(failed)?;
+        clone.map_or_else(|| images::adopt(&path, &self.identity, unsaved), TreeClone::finish).map_err(failed)?;
         images::seal(&path).map_err(failed)
     }
 
