@@ -157,3 +157,23 @@ fn an_image_on_a_brick_that_is_out_of_sync_does_not_excuse_dropping_the_other() 
     _ = [&mut before, &mut after].map(|map| map.sets[0].in_sync.remove(0));
     assert!(snapshot.is_endangered(&before, &after));
 }
+
+#[test]
+fn a_restore_skips_any_brick_but_the_last_with_an_image() {
+    let mut cluster = Cluster::new(2);
+    cluster.take("s", None, 0);
+    cluster.run(Command::StopVolume { name: "v".into() }).unwrap();
+    let skip = |number, nth| SnapshotAction::Skip { number, brick: BrickId([nth; 16]), reason: format!("brick {nth}") };
+    cluster.act(SnapshotAction::Restore { name: "s".into() }).unwrap();
+    cluster.act(skip(2, 0)).and(cluster.act(skip(2, 1))).unwrap();
+    assert_eq!(cluster.volume().snapshots.failure.as_ref().unwrap().reason, "brick 1");
+
+    cluster.act(SnapshotAction::Restore { name: "s".into() }).unwrap();
+    (1..4).for_each(|nth| cluster.act(SnapshotAction::Staged { number: 3, brick: BrickId([nth; 16]) }).unwrap());
+    assert_eq!(cluster.act(skip(2, 0)), Err(SnapshotRefusal::Outdated.into()));
+    cluster.act(skip(3, 1)).unwrap();
+    assert_eq!(cluster.volume().snapshots.restored, None);
+    cluster.act(skip(3, 0)).unwrap();
+    assert_eq!(cluster.volume().snapshots.restored, Some(3));
+    assert_eq!(cluster.volume().map.sets[0].in_sync, [BrickId([1; 16])]);
+}

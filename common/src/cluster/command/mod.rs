@@ -13,6 +13,7 @@ pub mod replace;
 pub mod replicas;
 pub mod set;
 pub mod snapshot;
+pub mod snapshot_restore;
 pub mod token;
 pub mod volume;
 
@@ -201,6 +202,7 @@ impl Command {
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
+            Command::Snapshot { action: snapshot::SnapshotAction::Skip { .. }, .. } => 8,
             Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } | Command::Snapshot { .. } => 7,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == crate::volume_spec::JOB_BUDGET || key == crate::volume_spec::CHANGE_INDEX_MIB =>

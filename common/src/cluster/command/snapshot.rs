@@ -1,13 +1,13 @@
 //! The commands for snapshots, and what other commands mean for them.
 
+use super::snapshot_restore::{begin_restore, finish_if_ready, is_changing, skip};
 use super::volume::by_id_mut;
-use super::{Command, Refusal, elastic};
+use super::{Command, Refusal};
 use crate::cluster::map::{SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{BrickId, NodeId, SetId, VolumeId};
-use crate::membership::left::note_left;
 use crate::membership::transition::SetChange;
-use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, Restore, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id};
+use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id};
 use crate::volume_spec::{is_volume_name, shorten};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -42,6 +42,8 @@ pub enum SnapshotAction {
     Restore { name: String },
     /// A brick has its new contents ready. The last one completes the restore.
     Staged { number: u64, brick: BrickId },
+    /// A brick cannot take part in the restore, which fails for this reason unless other bricks can stand in.
+    Skip { number: u64, brick: BrickId, reason: String },
     /// Lets the bricks delete what restores have replaced.
     DropPrevious {},
 }
@@ -94,8 +96,10 @@ pub(super) fn apply(
     action: &SnapshotAction,
     now_ms: u64,
 ) -> Result<(), Refusal> {
+    let version = state.cluster_version;
     let volume = by_id_mut(state, id)?;
     change(volume, action, now_ms)?;
+    finish_if_ready(volume, version, now_ms)?;
     let new_id = volume.map.id;
     state.clients.values_mut().filter(|client| client.volume == Some(id)).for_each(|it| it.volume = Some(new_id));
     Ok(())
@@ -110,6 +114,7 @@ fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Res
         | Action::Commit { number, .. }
         | Action::Fail { number, .. }
         | Action::Staged { number, .. }
+        | Action::Skip { number, .. }
             if snapshots.working_on() != Some(*number) =>
         {
             return Err(SnapshotRefusal::Outdated);
@@ -154,16 +159,14 @@ fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Res
         Action::Staged { brick, .. } => {
             let restoring = snapshots.restoring.as_mut().ok_or(SnapshotRefusal::Outdated)?;
             restoring.pending.remove(brick);
-            if let Some(Restore { number, name, .. }) = snapshots.restoring.take_if(|it| it.pending.is_empty()) {
-                restore(volume, &find(volume, &name)?.clone(), number, now_ms);
-            }
         }
+        Action::Skip { brick, reason, .. } => skip(volume, *brick, reason, now_ms),
         Action::DropPrevious {} => snapshots.dropped_up_to = snapshots.restored.unwrap_or(0),
     }
     Ok(())
 }
 
-fn find<'a>(volume: &'a VolumeState, name: &str) -> Result<&'a Snapshot, SnapshotRefusal> {
+pub(super) fn find<'a>(volume: &'a VolumeState, name: &str) -> Result<&'a Snapshot, SnapshotRefusal> {
     volume.snapshots.find(name).ok_or_else(|| SnapshotRefusal::Unknown(volume.map.name.clone(), shorten(name)))
 }
 
@@ -221,61 +224,6 @@ fn commit(VolumeState { map, snapshots, .. }: &mut VolumeState, cut: &Cut) -> Re
     snapshots.failure = None;
     series.into_iter().for_each(|series| snapshots.expire(series));
     Ok(())
-}
-
-fn is_changing(map: &VolumeMap) -> bool {
-    let is_unsettled = |set: &SetMap| set.incoming.is_some() || set.recalled.is_some() || map.is_leaving(set.id);
-    map.is_moving() || map.layout_change().is_some() || map.live_sets().any(is_unsettled)
-}
-
-fn begin_restore(volume: &mut VolumeState, name: &str, now_ms: u64) -> Result<(), SnapshotRefusal> {
-    let (snapshot, own_name) = (find(volume, name)?, volume.map.name.clone());
-    match () {
-        () if volume.started => return Err(SnapshotRefusal::Started(own_name)),
-        () if volume.snapshots.working_on().is_some() => return Err(SnapshotRefusal::Busy(own_name)),
-        () if is_changing(&volume.map) => return Err(SnapshotRefusal::Changing(own_name)),
-        () if !snapshot.is_safe(&volume.map) => return Err(SnapshotRefusal::Incomplete(name.to_owned())),
-        () => {}
-    }
-    let pending = volume.members().map(|member| member.brick).collect();
-    let snapshots = &mut volume.snapshots;
-    let number = snapshots.next_number(now_ms);
-    (snapshots.restoring, snapshots.failure) = (Some(Restore { number, name: name.to_owned(), pending }), None);
-    // The bricks open its images themselves.
-    snapshots.all.iter_mut().filter(|it| it.name == name).for_each(|it| it.servers = None);
-    Ok(())
-}
-
-/// The new volume ID keeps earlier mounts from replaying their writes, and makes each brick swap its contents when it is
-/// opened next.
-fn restore(volume: &mut VolumeState, snapshot: &Snapshot, number: u64, now_ms: u64) {
-    let VolumeState { map, snapshots, quotas, .. } = volume;
-    let before = map.clone();
-    for set in map.sets.iter_mut().filter(|set| !set.is_retired()) {
-        let mut in_sync: Vec<BrickId> = snapshot.copies(&before, set.id).map(|member| member.brick).collect();
-        if in_sync.is_empty() {
-            // The set was added later, and starts empty.
-            in_sync.extend(set.members.iter().map(|member| member.brick));
-        }
-        let mut next = SetMap { epoch: set.epoch + 1, least: set.least, ..SetMap::first(set.id, set.members.clone()) };
-        next.members.iter_mut().for_each(|member| member.incarnation += 1);
-        next.fresh = next.in_sync.iter().copied().filter(|brick| !in_sync.contains(brick)).collect();
-        next.primary = if in_sync.contains(&set.primary) { set.primary } else { in_sync[0] };
-        next.in_sync = in_sync;
-        note_left(set, &mut next, None, now_ms);
-        *set = next;
-    }
-    let holders = snapshots.all.iter_mut().flat_map(|snapshot| snapshot.holders.iter_mut().flatten());
-    holders.for_each(|(_, incarnation)| *incarnation += u64::from(*incarnation > 0));
-    (map.id, map.root_home) = (VolumeId(derive_id(map.id.0, number)), snapshot.root_home);
-    map.layout.runs.clone_from(&snapshot.layout.runs);
-    map.layout.generation += 1;
-    if let Some(elastic) = map.elastic.as_mut().filter(|_| before.sets.len() > snapshot.holders.len()) {
-        elastic.joining = before.sets.len() - snapshot.holders.len();
-        elastic::begin_change(map);
-    }
-    snapshots.restored = Some(number);
-    quotas.retag_all();
 }
 
 /// Runs after every command. Unless the command reports a loss or is about snapshots, it may not drop the last copy of a snapshot.

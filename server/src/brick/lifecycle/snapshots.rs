@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::replicate::key::KeySet;
 use brickfs_common::snapshot::serving::IMAGES_DIR;
@@ -56,17 +57,39 @@ pub fn find_missing(volume: &VolumeState, node: NodeId) -> Vec<(u64, BrickId)> {
     missing
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "it has too little free space for a copy of its image and the space that its files had reserved: delete files or other snapshots"
+)]
+struct LacksSpace;
+
+/// Whether `stage_restore` has failed because the disk is too full.
+pub fn lacks_space(error: &anyhow::Error) -> bool {
+    error.is::<LacksSpace>()
+        || error.downcast_ref::<Errno>() == Some(&Errno::ENOSPC)
+        || error.downcast_ref::<std::io::Error>().is_some_and(|it| it.kind() == std::io::ErrorKind::StorageFull)
+}
+
 /// Prepares a brick's new contents beside its images: a copy of its image, or an empty brick if it has none. It gives up
 /// when it `is_cancelled`.
 pub fn stage_restore(
     (volume, restore): (&VolumeState, &Restore),
     (set, member): (&SetMap, &MemberMap),
-    now: Timestamp,
     is_cancelled: impl Fn() -> bool,
 ) -> anyhow::Result<()> {
     let (map, brick) = (&volume.map, Path::new(&member.path));
+    // Empty replicas must get the same times, so these come from the restore's number, which counts milliseconds.
+    let now = Timestamp { sec: (restore.number / 1_000) as i64, nsec: 0 };
+    // A brick of a drained set still has the volume ID from before later restores.
+    let is_own = |found: BrickIdentity| {
+        found.volume != map.id && (found.brick, found.incarnation) == (member.brick, member.incarnation)
+    };
     // This completes an earlier restore after which the volume was not started.
-    find_brick(map, set, member, now)?;
+    if let Err(error) = find_brick(map, set, member, now)
+        && !format::read_identity(brick)?.is_some_and(is_own)
+    {
+        return Err(error);
+    }
     let copy = images::path_of(brick, restore.number);
     if swap::is_marked(&copy) {
         // The process that marked it may have died before its sync.
@@ -76,10 +99,7 @@ pub fn stage_restore(
     }
     let snapshot = volume.snapshots.find(&restore.name).context("the snapshot is gone")?;
     let check_space = |space: Space| {
-        ensure!(
-            !images::is_short(space, reserve_percent(&map.options)),
-            "it has too little free space for a copy of its image"
-        );
+        ensure!(!images::is_short(space, reserve_percent(&map.options)), LacksSpace);
         Ok(())
     };
     let has_image = snapshot.copies(map, set.id).any(|holder| holder == member);

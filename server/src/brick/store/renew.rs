@@ -16,8 +16,10 @@
 
 use crate::brick::store::format::{BrickIdentity, DOT_DIR, make_dot_dir, mark_root, read_identity, seal, write_format};
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::images::swap;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::command::snapshot_restore::last_missed;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::ids::BrickId;
 use std::ffi::OsString;
@@ -37,8 +39,12 @@ fn next_dir(brick_dir: &Path, brick: BrickId) -> PathBuf {
 pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestamp) -> anyhow::Result<()> {
     let path = Path::new(&member.path);
     let expected = BrickIdentity::of(map, set, member);
-    super::images::swap::run_if_due(path, &expected).context("cannot put the restored contents in place")?;
     let is_given_up = set.fresh.contains(&member.brick);
+    if let Some(restore) = last_missed(map).filter(|_| is_given_up) {
+        swap::empty_if_missed(path, &expected, restore, now)
+            .context("cannot set aside the contents from before a restore")?;
+    }
+    swap::run_if_due(path, &expected).context("cannot put the restored contents in place")?;
     if is_given_up && fs::exists(next_dir(path, member.brick).join("format")).unwrap_or(false) {
         return renew(path, &expected, now);
     }

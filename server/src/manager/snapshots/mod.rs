@@ -1,5 +1,6 @@
 //! The manager's part in snapshots: the operator's commands here, and the background work in `upkeep`.
 
+pub(super) mod restore;
 pub(super) mod upkeep;
 
 use crate::manager::node::now_ms;

@@ -1,8 +1,7 @@
 //! A node's background work for snapshots. It deletes unwanted images, copies images for a restore, and closes the
 //! snapshots that nobody has mounted. The Raft leader also starts the scheduled ones.
 
-use crate::brick::lifecycle::open::now;
-use crate::brick::lifecycle::snapshots::{collect_garbage, find_missing, stage_restore};
+use crate::brick::lifecycle::snapshots::{collect_garbage, find_missing};
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::ticks::every;
@@ -10,7 +9,7 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::VolumeId;
-use brickfs_common::snapshot::{Restore, Series};
+use brickfs_common::snapshot::Series;
 use futures::executor::block_on;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -77,7 +76,11 @@ impl Worker {
             tracing::warn!(volume = volume.map.name, "the space of a deleted snapshot is not freed yet: {error:#}");
             self.warned = Some(Instant::now());
         }
-        volume.snapshots.restoring.iter().for_each(|restore| self.restore(volume, restore));
+        volume
+            .snapshots
+            .restoring
+            .iter()
+            .for_each(|restore| super::restore::stage(&self.node, &self.bricks, volume, restore));
         self
     }
 
@@ -115,31 +118,6 @@ impl Worker {
                 Some(used) if used.elapsed() > IDLE_FOR => self.send(volume, SnapshotAction::Close { id }),
                 used => drop(self.used.insert(id, used.copied().unwrap_or_else(Instant::now))),
             }
-        }
-    }
-
-    fn restore(&self, volume: &VolumeState, restore: &Restore) {
-        let number = restore.number;
-        // The volume and the snapshot have to be closed here.
-        self.node.state().iter().for_each(|state| self.bricks.follow(state));
-        let is_cancelled = || {
-            let is_wanted = |volume: &VolumeState| volume.snapshots.working_on() == Some(number);
-            !self.bricks.is_on()
-                || !self.node.state().is_ok_and(|state| state.volume_by_id(volume.map.id).is_some_and(is_wanted))
-        };
-        for set in volume.map.live_sets() {
-            let Some(member) = set.member_on(self.node.id).filter(|it| restore.pending.contains(&it.brick)) else {
-                continue;
-            };
-            let action = match stage_restore((volume, restore), (set, member), now(), is_cancelled) {
-                Ok(()) => SnapshotAction::Staged { number, brick: member.brick },
-                Err(_) if is_cancelled() => return,
-                Err(error) => SnapshotAction::Fail {
-                    number,
-                    reason: format!("brick {}:{}: {error:#}", member.node_name, member.path),
-                },
-            };
-            self.send(volume, action);
         }
     }
 }

@@ -8,6 +8,7 @@ use crate::brick::sim::process::{Node, node_index};
 use crate::brick::store::renew::find_brick;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
+use brickfs_common::cluster::command::snapshot_restore::lacking_sources;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::snapshot::Snapshot;
 use std::collections::BTreeSet;
@@ -50,7 +51,8 @@ pub fn check_images(cluster: &Cluster, snapshot: &Snapshot) {
     }
 }
 
-/// Stops the volume, restores a snapshot and starts the volume. Half of the copies and swaps are interrupted once.
+/// Stops the volume, restores a snapshot and starts the volume. Half of the copies and swaps are interrupted once,
+/// and some bricks miss the restore.
 pub fn restore(cluster: &Arc<Cluster>, name: &str) {
     let command = |command: Command| assert!(manager::commit_now(cluster, command.clone()), "{command:?} is refused");
     cluster.nodes.iter().for_each(Node::kill);
@@ -60,8 +62,13 @@ pub fn restore(cluster: &Arc<Cluster>, name: &str) {
     let restore = volume.snapshots.restoring.as_ref().unwrap();
     for (set, member) in volume.map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member))) {
         let node = &cluster.nodes[node_index(member.node)];
-        let stage = || stage_restore((&volume, restore), (set, member), now, || false);
+        let stage = || stage_restore((&volume, restore), (set, member), || false);
         interrupt(cluster, node, 600, stage);
+        if cluster.is_one_in(4) && lacking_sources(&cluster.manager.volume(), &[member.brick].into()).is_none() {
+            let (number, brick, reason) = (restore.number, member.brick, String::new());
+            command(manager::snapshot(cluster, SnapshotAction::Skip { number, brick, reason }));
+            continue;
+        }
         if let Err(error) = node.disks.as_operator(stage) {
             return cluster.fail(format!("{} cannot be restored: {error:#}", member.path));
         }
@@ -71,7 +78,8 @@ pub fn restore(cluster: &Arc<Cluster>, name: &str) {
     let map = cluster.manager.map().1;
     for (set, member) in map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member))) {
         let node = &cluster.nodes[node_index(member.node)];
-        interrupt(cluster, node, 50, || find_brick(&map, set, member, now));
+        let calls = if set.fresh.contains(&member.brick) { 150 } else { 50 };
+        interrupt(cluster, node, calls, || find_brick(&map, set, member, now));
     }
     for node in &cluster.nodes {
         *lock(&node.map) = cluster.manager.map();

@@ -114,7 +114,7 @@ fn the_copy_for_a_restore_is_durable_although_its_first_attempt_was_killed() {
         stage.command(manager::snapshot(&stage.cluster, SnapshotAction::Restore { name: "s".into() }));
         let (volume, disks) = (stage.cluster.manager.volume(), &stage.cluster.nodes[0].disks);
         let (restore, set) = (volume.snapshots.restoring.as_ref().unwrap(), &volume.map.sets[0]);
-        let copy = || stage_restore((&volume, restore), (set, &set.members[0]), Default::default(), || false);
+        let copy = || stage_restore((&volume, restore), (set, &set.members[0]), || false);
         each_in_turn(|calls| {
             let go_back = disks.lock().snapshot();
             let was_killed = disks.as_operator(|| {

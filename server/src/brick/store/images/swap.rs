@@ -7,8 +7,9 @@
 //! ```
 
 use super::numbered;
-use crate::brick::store::format::{BrickIdentity, DOT_DIR, read_identity};
+use crate::brick::store::format::{self, BrickIdentity, DOT_DIR, read_identity};
 use crate::brick::store::fs::{self, File};
+use brickfs_common::attr::Timestamp;
 use brickfs_common::name::RESTORE_PREFIX;
 use brickfs_common::snapshot::serving::IMAGES_DIR;
 use rustix::fs::{Gid, Mode, Timespec, Timestamps, Uid};
@@ -47,9 +48,44 @@ pub fn is_marked(copy: &Path) -> bool {
     fs::exists(copy.join(MARK)).unwrap_or(false)
 }
 
+fn staging_dir(brick: &Path, identity: &BrickIdentity) -> PathBuf {
+    brick.join(format!("{RESTORE_PREFIX}{}", identity.brick))
+}
+
+/// Empties a brick that has missed the restore of this number, so that a heal can fill it. It keeps its images, and its
+/// files become previous contents. Any other brick stays as it is.
+pub fn empty_if_missed(brick: &Path, expected: &BrickIdentity, number: u64, now: Timestamp) -> anyhow::Result<()> {
+    let staging = staging_dir(brick, expected);
+    // An interrupted swap, perhaps of an earlier restore, may have moved the images there.
+    if fs::exists(staging.join(MARK))?
+        && let Some(staged) = read_identity(&staging)?
+    {
+        flush(brick)?;
+        run_if_due(brick, &staged)?;
+    }
+    run_if_due(brick, expected)?;
+    let has_missed = |found: BrickIdentity| {
+        found.volume != expected.volume
+            && found.incarnation < expected.incarnation
+            && expected.is_of_brick(&BrickIdentity { volume: expected.volume, ..found })
+    };
+    if !read_identity(brick)?.is_some_and(has_missed) {
+        return Ok(());
+    }
+    for unfinished in [&staging, &super::path_of(brick, number)] {
+        if fs::exists(unfinished)? {
+            fs::remove_tree(unfinished)?;
+        }
+    }
+    fs::create_dir(&staging)?;
+    format::initialise(&staging, expected, now)?;
+    mark(&staging, number)?;
+    run_if_due(brick, expected)
+}
+
 /// Makes the swap, if the brick has a copy with this identity, or finishes one that was interrupted.
 pub fn run_if_due(brick: &Path, expected: &BrickIdentity) -> anyhow::Result<()> {
-    let staging = brick.join(format!("{RESTORE_PREFIX}{}", expected.brick));
+    let staging = staging_dir(brick, expected);
     let is_expected = |path: &Path| {
         read_identity(path)
             .is_ok_and(|it| it.is_some_and(|it| it.is_of_brick(expected) && it.incarnation == expected.incarnation))

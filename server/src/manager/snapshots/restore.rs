@@ -1,0 +1,109 @@
+//! A node's part in a restore. It stages its own bricks, and the Raft leader gives up on those of unreachable nodes.
+
+use crate::brick::lifecycle::snapshots::{lacks_space, stage_restore};
+use crate::manager::bricks::Bricks;
+use crate::manager::node::{Node, now_ms};
+use crate::manager::ticks::every;
+use brickfs_common::cluster::command::Command;
+use brickfs_common::cluster::command::snapshot::SnapshotAction;
+use brickfs_common::cluster::command::snapshot_restore::{lacking_sources, skipped};
+use brickfs_common::cluster::map::MemberMap;
+use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::ids::{BrickId, VolumeId};
+use brickfs_common::snapshot::Restore;
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use futures::executor::block_on;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const TICK: Duration = Duration::from_secs(1);
+/// A skipped brick needs a full heal, so a node gets this long to restart.
+const SKIP_AFTER: Duration = Duration::from_secs(5);
+/// A restore that needs an unreachable node waits this long, and as long again as it had been working.
+const FAIL_AFTER: Duration = Duration::from_secs(10);
+
+fn can_skip(node: &Node) -> bool {
+    node.state().is_ok_and(|state| state.cluster_version >= CLUSTER_VERSION_0_4)
+}
+
+/// What is refused or lost is sent again in a later tick.
+async fn send(node: &Arc<Node>, volume: &VolumeState, action: SnapshotAction) {
+    if let SnapshotAction::Skip { reason, .. } = &action {
+        tracing::warn!(volume = volume.map.name, "a brick cannot take part in the restore: {reason}");
+    }
+    node.propose_for_brick(Command::Snapshot { volume: volume.map.id, action, now_ms: now_ms() }).await;
+}
+
+/// Prepares the new contents of this node's bricks. It waits for disks.
+pub(super) fn stage(node: &Arc<Node>, bricks: &Bricks, volume: &VolumeState, restore: &Restore) {
+    let (number, awaited) = (restore.number, &restore.pending - &skipped(&volume.map));
+    // The volume and the snapshot have to be closed here.
+    node.state().iter().for_each(|state| bricks.follow(state));
+    let is_cancelled = || {
+        let is_wanted = |volume: &VolumeState| volume.snapshots.working_on() == Some(number);
+        !bricks.is_on() || !node.state().is_ok_and(|state| state.volume_by_id(volume.map.id).is_some_and(is_wanted))
+    };
+    for set in volume.map.live_sets() {
+        let Some(member) = set.member_on(node.id).filter(|it| awaited.contains(&it.brick)) else { continue };
+        let reason = |error: anyhow::Error| format!("brick {}:{}: {error:#}", member.node_name, member.path);
+        let action = match stage_restore((volume, restore), (set, member), is_cancelled) {
+            Ok(()) => SnapshotAction::Staged { number, brick: member.brick },
+            Err(_) if is_cancelled() => return,
+            // A heal would need even more space.
+            Err(error) if lacks_space(&error) || !can_skip(node) => {
+                SnapshotAction::Fail { number, reason: reason(error) }
+            }
+            Err(error) => SnapshotAction::Skip { number, brick: member.brick, reason: reason(error) },
+        };
+        block_on(send(node, volume, action));
+    }
+}
+
+/// Ends the restores that wait for unreachable nodes. Runs until it is dropped.
+pub async fn watch(node: Arc<Node>) {
+    // For each restore: when this node first saw it, and when it last did not depend on an unreachable node.
+    let mut times: HashMap<(VolumeId, u64), (Instant, Instant)> = HashMap::new();
+    let mut ticks = every(TICK);
+    loop {
+        ticks.tick().await;
+        let Ok(state) = node.state() else { continue };
+        let (earlier, now) = (std::mem::take(&mut times), Instant::now());
+        for volume in state.volumes.values() {
+            let Some(restore) = &volume.snapshots.restoring else { continue };
+            let key = (volume.map.id, restore.number);
+            let (began, mut working) = earlier.get(&key).copied().unwrap_or((now, now));
+            match way_out(&node, volume, restore, working - began) {
+                None => working = now,
+                Some((patience, _)) if now - working < patience || node.look().raft.leader != Some(node.id) => {}
+                Some((_, actions)) => {
+                    for action in actions {
+                        send(&node, volume, action).await;
+                    }
+                }
+            }
+            times.insert(key, (began, working));
+        }
+    }
+}
+
+/// If unreachable nodes hold up a restore: how long to wait for them, and what to do then.
+fn way_out(
+    node: &Node,
+    volume: &VolumeState,
+    restore: &Restore,
+    worked: Duration,
+) -> Option<(Duration, Vec<SnapshotAction>)> {
+    let (number, awaited) = (restore.number, &restore.pending - &skipped(&volume.map));
+    let away: Vec<&MemberMap> =
+        volume.members().filter(|it| awaited.contains(&it.brick) && node.peers.is_known_away(it.node)).collect();
+    let absent: BTreeSet<BrickId> = away.iter().map(|member| member.brick).collect();
+    let describe = |it: &MemberMap| format!("brick {}:{} is unreachable", it.node_name, it.path);
+    let (lacking, needs_all) = (lacking_sources(volume, &absent).unwrap_or_default(), !can_skip(node));
+    if let Some(needed) = away.iter().find(|it| needs_all || lacking.contains(&it.brick)) {
+        let reason = format!("{}, and the restore needs it: start brickd on {}", describe(needed), needed.node_name);
+        return Some((FAIL_AFTER + worked, vec![SnapshotAction::Fail { number, reason }]));
+    }
+    let skips = away.iter().map(|it| SnapshotAction::Skip { number, brick: it.brick, reason: describe(it) });
+    (absent == awaited).then(|| (SKIP_AFTER, skips.collect()))
+}
