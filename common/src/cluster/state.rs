@@ -264,6 +264,11 @@ impl NodeState {
 }
 
 impl VolumeState {
+    /// Whether the nodes open its bricks. A stopped volume is opened for a snapshot, and admits no mounts meanwhile.
+    pub fn is_open(&self) -> bool {
+        self.started || self.snapshots.creating.is_some()
+    }
+
     /// The bricks in order.
     pub fn members(&self) -> impl Iterator<Item = &MemberMap> {
         self.map.sets.iter().flat_map(|set| &set.members)

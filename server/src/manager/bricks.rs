@@ -150,7 +150,7 @@ impl Bricks {
     pub fn while_stopped<T>(&self, volume: VolumeId, work: impl FnOnce() -> T) -> Option<T> {
         let starts_if_stopped = || {
             let followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
-            let is_stopped = !followed.state.as_ref()?.volume_by_id(volume)?.started;
+            let is_stopped = !followed.state.as_ref()?.volume_by_id(volume)?.is_open();
             is_stopped.then(|| followed.starts.get(&volume).copied())
         };
         let before = starts_if_stopped()?;

@@ -31,18 +31,20 @@ pub fn plan_steps(old: &ClusterState, new: &ClusterState) -> Vec<Step> {
 }
 
 fn started(state: &ClusterState) -> impl Iterator<Item = &VolumeState> {
-    state.volumes.values().map(Arc::as_ref).filter(|volume| volume.started)
+    state.volumes.values().map(Arc::as_ref).filter(|volume| volume.is_open())
 }
 
 /// The same volume in another state, started: one that was deleted and made again under its name is another one, and one with
 /// another lease was stopped in between, whether anybody looked then or not (PROTOCOL 15). One whose replica count
-/// went from or to 1 has to be reopened too, and so has a snapshot that other bricks serve now.
+/// went from or to 1 has to be reopened too, and so has a snapshot that other bricks serve now. One that is open
+/// only for a snapshot must not keep the sessions from before its stop.
 fn find<'a>(state: &'a ClusterState, like: &VolumeState) -> Option<&'a VolumeState> {
     let lease = |volume: &VolumeState| lease_ms(&volume.map.options);
     let images = |volume: &VolumeState| {
         split_name(&volume.map.name).1.map(|_| volume.map.sets.iter().map(|set| set.primary).collect::<Vec<_>>())
     };
-    let fixed = |volume: &VolumeState| (volume.map.id, lease(volume), volume.replica == 1, images(volume));
+    let fixed =
+        |volume: &VolumeState| (volume.map.id, volume.started, lease(volume), volume.replica == 1, images(volume));
     started(state).find(|volume| fixed(volume) == fixed(like))
 }
 

@@ -82,6 +82,9 @@ fn check_change(state: &ClusterState, volume: &VolumeState, to: u16, given: usiz
         return Err(ReplicasRefusal::BrickCount { each, sets, given }.into());
     }
     check_idle(&volume.map)?;
+    if volume.is_open() && !volume.started {
+        return Err(super::snapshot::SnapshotRefusal::Busy(volume.map.name.clone()).into());
+    }
     // A lone brick runs without leases and keeps another kind of log, and mounts read its files directly. So the nodes
     // reopen the volume, which older releases cannot hide from programs. A brick that is to stay alone is examined closed.
     if volume.started && (to == 1 || volume.replica == 1 && state.cluster_version < CLUSTER_VERSION_0_3) {

@@ -74,7 +74,7 @@ impl NodeLost {
 /// The sets that somebody takes over if a member is lost: those of several members, of volumes that are started. What is
 /// stopped changes nothing, so nobody falls behind by being away.
 pub fn cared_for(state: &ClusterState) -> impl Iterator<Item = (VolumeId, &SetMap)> {
-    let maps = state.volumes.values().filter(|volume| volume.started).map(|volume| &volume.map);
+    let maps = state.volumes.values().filter(|volume| volume.is_open()).map(|volume| &volume.map);
     maps.flat_map(|map| map.sets.iter().map(|set| (map.id, set))).filter(|(_, set)| set.members.len() > 1)
 }
 

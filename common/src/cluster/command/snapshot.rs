@@ -98,6 +98,12 @@ pub(super) fn apply(
 ) -> Result<(), Refusal> {
     let version = state.cluster_version;
     let volume = by_id_mut(state, id)?;
+    if let SnapshotAction::Create { series, .. } = action
+        && !volume.started
+        && (series.is_some() || version < crate::versions::CLUSTER_VERSION_0_4)
+    {
+        return Err(SnapshotRefusal::Stopped(volume.map.name.clone()).into());
+    }
     change(volume, action, now_ms)?;
     finish_if_ready(volume, version, now_ms)?;
     let new_id = volume.map.id;
@@ -171,7 +177,7 @@ pub(super) fn find<'a>(volume: &'a VolumeState, name: &str) -> Result<&'a Snapsh
 }
 
 fn create(
-    VolumeState { map, started, snapshots, .. }: &mut VolumeState,
+    VolumeState { map, snapshots, .. }: &mut VolumeState,
     name: &str,
     (series, allows_copy): (Option<Series>, bool),
     now_ms: u64,
@@ -181,7 +187,6 @@ fn create(
         () if !is_volume_name(name) => return Err(SnapshotRefusal::BadName(shorten(name))),
         () if snapshots.find(name).is_some() => return Err(SnapshotRefusal::Exists(volume, name.to_owned())),
         () if snapshots.working_on().is_some() => return Err(SnapshotRefusal::Busy(volume)),
-        () if !*started => return Err(SnapshotRefusal::Stopped(volume)),
         () if snapshots.all.len() >= SNAPSHOTS_MAX => Some(SnapshotRefusal::TooMany),
         () => map.live_sets().any(|set| map.is_leaving(set.id)).then_some(SnapshotRefusal::Changing(volume)),
     };
@@ -253,7 +258,7 @@ fn adapt(before: &VolumeState, after: &mut VolumeState) {
     let has_other_bricks = !before.bricks().eq(after.bricks()) || is_changing(&after.map);
     let VolumeState { map, started, snapshots, .. } = after;
     match (&snapshots.creating, &snapshots.restoring) {
-        (Some(_), _) if !*started => snapshots.fail("the volume was stopped", 0),
+        (Some(_), _) if before.started && !*started => snapshots.fail("the volume was stopped", 0),
         (_, Some(_)) if *started => snapshots.fail("the volume was started, and keeps its contents", 0),
         (_, Some(_)) if has_other_bricks => snapshots.fail("the volume's bricks were changed", 0),
         _ => {}

@@ -121,7 +121,11 @@ pub(super) fn stop(state: &mut ClusterState, name: &str) -> Result<(), Refusal> 
 }
 
 pub(super) fn delete(state: &mut ClusterState, name: &str) -> Result<(), Refusal> {
-    if volume_mut(state, name)?.started {
+    let volume = volume_mut(state, name)?;
+    if volume.is_open() && !volume.started {
+        return Err(super::snapshot::SnapshotRefusal::Busy(volume.map.name.clone()).into());
+    }
+    if volume.started {
         return Err(Refusal::StillStarted(name.to_owned()));
     }
     state.volumes.remove(name);
@@ -168,6 +172,9 @@ pub(super) fn set_option(state: &mut ClusterState, name: &str, key: &str, value:
 
 /// The members of a set may not count on leases of different lengths, so nobody may be serving while it changes.
 fn check_lease_is_free(volume: &VolumeState, key: &str) -> Result<(), Refusal> {
+    if key == LEASE && volume.is_open() && !volume.started {
+        return Err(super::snapshot::SnapshotRefusal::Busy(volume.map.name.clone()).into());
+    }
     match key == LEASE && volume.started {
         true => Err(Refusal::LeaseWhileStarted(volume.map.name.clone())),
         false => Ok(()),

@@ -237,10 +237,11 @@ impl Host {
     /// The volume that a handshake names. The error is a line for the client's user.
     pub fn find_volume(&self, hello: &Hello) -> Result<Arc<Served>, String> {
         let table = lock(&self.table);
+        let is_started = |id: &VolumeId| lock(&self.context.ways.volumes).get(id).is_none_or(|volume| volume.started);
         let mut named = table.started.values().filter(|served| {
             let name = &served.map().name;
             let has_name = *name == hello.volume || hello.volume.is_empty() && split_name(name).1.is_none();
-            served.is_open() && has_name && hello.volume_id.is_none_or(|id| id == served.id)
+            served.is_open() && has_name && is_started(&served.id) && hello.volume_id.is_none_or(|id| id == served.id)
         });
         match (named.next(), named.next()) {
             (Some(served), None) => Ok(served.clone()),

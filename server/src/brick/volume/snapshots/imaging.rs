@@ -54,6 +54,13 @@ pub(super) fn order(
         (None, Order::Capture(_) | Order::Seal) => return Ok(ImageState::Interrupted),
         (None, Order::Prepare) => {}
     }
+    // A stopped volume recovers only while the snapshot keeps it open, however long that takes.
+    if volume.world().volume_state().is_some_and(|it| !it.started)
+        && !snapshots::is_complete(engine)
+        && engine.jobs().list().iter().any(|job| job.kind == JobKind::RecoveryScan && !job.failing)
+    {
+        return Ok(ImageState::Preparing(0));
+    }
     let creation = creation(volume).filter(|it| it.number == number && snapshots::is_complete(engine));
     let own = map.sets.get(usize::from(set.0)).and_then(|set| Some((set, set.member(brick)?)));
     let (creation, (set_map, member)) = creation.zip(own).ok_or(Stop::UNAVAILABLE)?;
