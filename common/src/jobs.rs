@@ -29,6 +29,8 @@ pub enum JobKind {
     RecoveryScan,
     /// Makes the image of a snapshot.
     Imaging,
+    /// Copies the images of snapshots that a brick lacks.
+    ImageHeal,
     /// Adds missing checksums.
     Checksums,
     /// Looks after the parts of striped files.
@@ -51,6 +53,7 @@ impl JobKind {
             JobKind::QuotaTags => "quota-tags",
             JobKind::RecoveryScan => "recovery-scan",
             JobKind::Imaging => "imaging",
+            JobKind::ImageHeal => "image-heal",
             JobKind::Checksums => "checksums",
             JobKind::StripeParts => "stripe-parts",
             JobKind::Other => "other",

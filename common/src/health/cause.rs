@@ -85,6 +85,10 @@ causes! {
         "remove that cause; the job then continues by itself, as 'brickctl volume jobs VOLUME' shows";
     DrainedBrickDown, "drained-brick-down", Degraded,
         "bring back its node and its disk, or give up its images with 'brickctl snapshot drop-brick VOLUME BRICK'";
+    ImagesMissing, "images-missing", Degraded,
+        "keep the other bricks of its set until the images are healed, which 'brickctl volume jobs VOLUME' shows; \
+         during an upgrade, finish that first";
+    SnapshotLost, "snapshot-lost", Damaged, "nothing can bring it back: run 'brickctl snapshot delete VOLUME NAME'";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";

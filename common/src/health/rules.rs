@@ -5,6 +5,7 @@ use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::set_report::SetReport;
 use crate::scrub::damage::has_unreadable;
 use crate::size_text::size;
+use crate::snapshot::healing;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -15,6 +16,7 @@ pub fn judge(observed: &Observed) -> Verdict {
     for volume in &observed.volumes {
         let (map, mut reports) = (&volume.state.map, Vec::new());
         problems.extend(volume_faults(volume).into_iter().map(|fault| problem(fault, Some(&map.name))));
+        problems.extend(healing::volume_fault(&volume.state).map(|fault| problem(fault, Some(&map.name))));
         for set in map.live_sets() {
             let view = SetView { volume, set, has_majority: observed.raft.no_majority.is_none() };
             if volume.state.started {
@@ -135,6 +137,7 @@ impl SetView<'_> {
     fn brick_faults(&self, member: &MemberMap) -> Vec<Fault> {
         let Some(status) = self.volume.bricks.get(&member.brick) else { return Vec::new() };
         let mut faults = status.faults.clone();
+        faults.extend(healing::brick_fault(&self.volume.state, self.set.id, member));
         if status.is_full {
             faults.push(Fault::new(Cause::Full, "full, so writes to its set fail with ENOSPC"));
         }

@@ -40,6 +40,8 @@ pub struct Backup {
     ignored_begins: usize,
     /// Its change index begins in this stream already.
     has_listed: bool,
+    /// The primary has sent a mark in this stream, which it does only once nothing is left to heal.
+    pub(super) is_caught_up: bool,
     /// Given to the driver and not back yet.
     running: BTreeSet<Position>,
     /// The last question for a flush, as long as what it is to come behind is not here.
@@ -180,7 +182,10 @@ impl Backup {
                 base.out.push(Action::Forget { stream, from, positions });
             }
             ToMember::Fetch { positions } => base.out.push(Action::Fetch { stream, from, positions }),
-            ToMember::Mark(acked) => take_mark(base, acked),
+            ToMember::Mark(acked) => {
+                self.is_caught_up = true;
+                take_mark(base, acked);
+            }
             ToMember::Flush { number, behind, acked } => {
                 take_mark(base, acked);
                 self.flush = Some(Question::after(self.flush.take(), base, asked(number), behind, Vec::new()));

@@ -4,6 +4,7 @@
 //! images has a number of its own, which names their directories.
 
 pub mod drained;
+pub mod healing;
 pub mod report;
 pub mod serving;
 #[cfg(test)]

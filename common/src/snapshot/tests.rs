@@ -3,8 +3,11 @@
 use super::*;
 use crate::cluster::command::snapshot::{Cut, SnapshotAction, SnapshotRefusal};
 use crate::cluster::command::{BrickAt, Command, CreateVolume, NewBrick, Refusal, Resize, ResizeAction, apply};
+use crate::cluster::command::{ChangeSet, ReplaceBrick, SetAt};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{ClusterId, NodeId};
+use crate::membership::set::LeaveReason;
+use crate::membership::transition::SetChange;
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -67,8 +70,9 @@ fn a_cut_from_another_epoch_is_refused() {
 }
 
 #[test]
-fn no_command_drops_the_last_copy() {
+fn no_command_drops_the_last_copy_before_cluster_version_8() {
     let mut cluster = Cluster::new(2);
+    cluster.0.cluster_version = 7;
     cluster.take("s", None, 0);
     let volume = cluster.volume().map.id;
     let action = ResizeAction::Start { leaving: [SetId(1)].into(), weights: vec![1; 2] };
@@ -176,4 +180,45 @@ fn a_restore_skips_any_brick_but_the_last_with_an_image() {
     cluster.act(skip(3, 0)).unwrap();
     assert_eq!(cluster.volume().snapshots.restored, Some(3));
     assert_eq!(cluster.volume().map.sets[0].in_sync, [BrickId([1; 16])]);
+}
+
+#[test]
+fn a_replacement_waits_for_the_images_of_the_old_brick_only_while_that_works() {
+    for old_brick_dies in [false, true] {
+        let mut cluster = Cluster::new(2);
+        let (number, volume) = (cluster.take("s", None, 0), cluster.volume().map.id);
+        let (old, brick, node) = (BrickId([1; 16]), BrickId([9; 16]), NodeId([9; 16]));
+        cluster.0.nodes.insert(node, crate::cluster::state::NodeState::first("o", Vec::new()));
+        let new = NewBrick { brick, node, path: "/new".into(), weight: 1 };
+        cluster
+            .run(Command::ReplaceBrick(ReplaceBrick { old: BrickAt { volume, brick: old, now_ms: 5 }, new }))
+            .unwrap();
+        let change = |cluster: &mut Cluster, change| {
+            let set = SetAt { volume, set: SetId(0), epoch: cluster.volume().map.sets[0].epoch };
+            cluster.run(Command::ChangeSet(ChangeSet { set, change, now_ms: 6 }))
+        };
+        change(&mut cluster, SetChange::StartCatchUp { brick, incarnation: 1 }).unwrap();
+        let join = SetChange::JoinInSync { brick, incarnation: 1 };
+        assert_eq!(change(&mut cluster, join), Err(SnapshotRefusal::AwaitsImages.into()));
+        let death = SetChange::RemoveMember { brick: old, reason: LeaveReason::Failed, successor: None };
+        match old_brick_dies {
+            true => change(&mut cluster, death).unwrap(),
+            false => cluster.act(SnapshotAction::Healed { number, holder: (brick, 1) }).unwrap(),
+        }
+        change(&mut cluster, join).unwrap();
+        assert_eq!(healing::volume_fault(cluster.volume()).is_some(), old_brick_dies);
+    }
+}
+
+#[test]
+fn a_healed_image_counts_once_and_not_for_another_disk_or_during_a_restore() {
+    let mut cluster = Cluster::new(2);
+    let (number, outdated) = (cluster.take("s", None, 0), Err(SnapshotRefusal::Outdated.into()));
+    let healed = |nth, incarnation| SnapshotAction::Healed { number, holder: (BrickId([nth; 16]), incarnation) };
+    assert_eq!(cluster.act(healed(0, 2)), outdated);
+    (0..2).for_each(|_| cluster.act(healed(0, 1)).unwrap());
+    assert_eq!(cluster.volume().snapshots.all[0].holders[0].len(), 2);
+    cluster.run(Command::StopVolume { name: "v".into() }).unwrap();
+    cluster.act(SnapshotAction::Restore { name: "s".into() }).unwrap();
+    assert_eq!(cluster.act(healed(2, 1)), outdated);
 }

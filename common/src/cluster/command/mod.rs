@@ -198,6 +198,7 @@ impl Command {
     /// supports less would not know it.
     pub fn needs_version(&self) -> u32 {
         match self {
+            Command::Snapshot { action: snapshot::SnapshotAction::Healed { .. }, .. } => 8,
             Command::AddScraper(_) | Command::RotateCa(_) => crate::versions::CLUSTER_VERSION_0_3,
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,

@@ -7,7 +7,7 @@ use crate::cluster::map::{SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{BrickId, NodeId, SetId, VolumeId};
 use crate::membership::transition::SetChange;
-use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id};
+use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id, healing};
 use crate::volume_spec::{is_volume_name, shorten};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,6 +34,8 @@ pub enum SnapshotAction {
     Schedule(Schedule),
     /// A brick has found that it lacks its image.
     Lost { number: u64, brick: BrickId },
+    /// A brick has copied an image that it lacked. Since cluster version 8.
+    Healed { number: u64, holder: Holder },
     /// Starts to serve a snapshot, if possible without the nodes that are `away`.
     Open { id: VolumeId, away: Vec<NodeId> },
     /// Stops that.
@@ -83,9 +85,12 @@ pub enum SnapshotRefusal {
     #[error("a set has lost all its images of snapshot '{0}', so it cannot be used: delete it")]
     Incomplete(String),
     #[error(
-        "this would drop the last copy of snapshot {1}: end any schedule, and run 'brickctl snapshot delete {0} NAME' for each"
+        "this would drop the last copy of snapshot {1}: wait if 'brickctl volume jobs {0}' shows an image-heal, or end \
+         any schedule and run 'brickctl snapshot delete {0} NAME' for each"
     )]
     LastCopy(String, String),
+    #[error("the new brick does not have the snapshots of the old one yet")]
+    AwaitsImages,
     #[error("the volume's snapshots or sets have changed meanwhile")]
     Outdated,
 }
@@ -156,6 +161,9 @@ fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Res
             let holders = snapshots.all.iter_mut().filter(|it| it.number == *number).flat_map(|it| &mut it.holders);
             // No brick has incarnation 0.
             holders.flatten().filter(|it| it.0 == *brick).for_each(|(_, incarnation)| *incarnation = 0);
+        }
+        Action::Healed { number, holder } => {
+            healing::record(volume, *number, *holder).ok_or(SnapshotRefusal::Outdated)?
         }
         Action::Open { id, away } => {
             snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.choose_servers(map, away))
@@ -231,9 +239,15 @@ fn commit(VolumeState { map, snapshots, .. }: &mut VolumeState, cut: &Cut) -> Re
     Ok(())
 }
 
-/// Runs after every command. Unless the command reports a loss or is about snapshots, it may not drop the last copy of a snapshot.
+/// Runs after every command. Unless it is a loss, a repair or about snapshots, it may not drop the last copy of a snapshot.
 pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Command) -> Result<(), SnapshotRefusal> {
+    let heals_images = old.cluster_version >= crate::versions::CLUSTER_VERSION_0_4;
     let is_exempt = match command {
+        Command::ChangeSet(it) if healing::delays_join(old, (it.set.volume, it.set.set), &it.change) => {
+            return Err(SnapshotRefusal::AwaitsImages);
+        }
+        // Snapshots must not prevent a repair.
+        Command::ChangeSet(_) | Command::ReplaceBrick(_) | Command::RenewBrick(_) if heals_images => true,
         Command::ChangeSet(it) => !matches!(it.change, SetChange::ResetSet { .. } | SetChange::RenewBrick { .. }),
         other => matches!(other, Command::NodeLost(_) | Command::Snapshot { .. }),
     };

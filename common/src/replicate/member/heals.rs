@@ -10,6 +10,11 @@ use crate::replicate::position::Position;
 use crate::replicate::stream::MemberStream;
 
 impl Member {
+    /// Whether this backup's heal has ended. It need not be in sync yet.
+    pub fn is_caught_up(&self) -> bool {
+        self.backup.is_caught_up && self.stream().epoch == self.map().epoch
+    }
+
     /// `Action::TakeOver` or `Action::TakeOut` is done: it is in the log and on the brick.
     pub fn healed(&mut self, (stream, from): (Stream, BrickId), position: Position, keys: Vec<Key>) {
         self.base.journal.note(position, &keys, Did::Healed);

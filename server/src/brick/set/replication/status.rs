@@ -58,6 +58,11 @@ pub fn has_all_data(engine: &SetEngine) -> bool {
     if engine.replica().is_some() { is_good_copy(engine) } else { !engine.has_failed() }
 }
 
+/// Whether a replica needs no heal of its live data. An incoming brick gets there before it joins its set.
+pub fn is_caught_up(engine: &SetEngine) -> bool {
+    is_equal_replica(engine) || !engine.has_failed() && engine.replica().is_some_and(|it| it.member.is_caught_up())
+}
+
 /// Whether this brick has to run a recovery scan. Of several replicas only the primary does.
 pub fn needs_scan(engine: &SetEngine) -> bool {
     // A primary that has no lease yet counts too, so that `volume status` shows it.
