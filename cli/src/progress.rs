@@ -22,7 +22,7 @@ pub fn watch<S>(
     global: &Global,
     mut status: S,
     line_of: fn(&S) -> String,
-    has_ended: fn(&S) -> bool,
+    has_ended: impl Fn(&S) -> bool,
     ask: impl Fn() -> anyhow::Result<S>,
 ) -> anyhow::Result<S> {
     let is_terminal = std::io::stdout().is_terminal();

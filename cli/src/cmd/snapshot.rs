@@ -18,7 +18,8 @@ pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome
         other => Err(unexpected(&other)),
     };
     let finish = |volume: &String, name: &String, order| {
-        let has_ended = |report: &SnapshotReport| report.creating.is_none() && report.restoring.is_none();
+        let has_ended =
+            |report: &SnapshotReport| report.creating.iter().chain(&report.restoring).all(|it| it.name != *name);
         let line_of = if std::io::stdout().is_terminal() { progress_line } else { |_: &SnapshotReport| String::new() };
         let report =
             progress::watch(global, ask(volume, order)?, line_of, has_ended, || ask(volume, SnapshotOrder::List {}))?;

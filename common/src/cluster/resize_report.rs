@@ -5,6 +5,7 @@ use crate::cluster::elastic::{Amount, Phase, Run, RunState, SetProgress, Skipped
 use crate::cluster::map::{SetMap, VolumeMap};
 use crate::cluster::state::VolumeState;
 use crate::ids::SetId;
+use crate::snapshot::report::DrainedSet;
 use serde::{Deserialize, Serialize};
 
 /// The subcommands of `volume rebalance` that change the cluster state.
@@ -94,6 +95,9 @@ pub struct ResizeStatus {
     pub skipped: Vec<Skipped>,
     /// Every replica set of the volume.
     pub sets: Vec<SetResizeStatus>,
+    /// The removed sets that still serve snapshots.
+    #[serde(default)]
+    pub drained: Vec<DrainedSet>,
 }
 
 /// A layout change that is under way.
@@ -174,6 +178,7 @@ impl From<&VolumeState> for ResizeStatus {
             skipped_count: reported().map(|(_, set)| set.report.skipped_count).sum(),
             skipped: reported().flat_map(|(_, set)| set.report.skipped.iter().cloned()).collect(),
             sets: map.live_sets().map(describe).collect(),
+            drained: DrainedSet::list(volume),
         }
     }
 }

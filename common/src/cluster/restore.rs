@@ -104,7 +104,8 @@ pub fn others(backup: &ClusterState, node: NodeId) -> (Vec<String>, Vec<String>)
 }
 
 fn nodes_with_bricks(state: &ClusterState) -> BTreeSet<NodeId> {
-    state.bricks().map(|(_, brick)| brick.node).collect()
+    let drained = crate::snapshot::drained::bricks(state).map(|(_, brick)| brick.node);
+    state.bricks().map(|(_, brick)| brick.node).chain(drained).collect()
 }
 
 fn node_names(state: &ClusterState, is_wanted: impl Fn(&NodeId) -> bool) -> Vec<String> {

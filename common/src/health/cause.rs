@@ -83,6 +83,8 @@ causes! {
     ScrubFailed, "scrub-failed", Degraded, "check dmesg and the log of brickd, then run 'brickctl volume scrub VOLUME start'";
     JobFailing, "job-failing", Degraded,
         "remove that cause; the job then continues by itself, as 'brickctl volume jobs VOLUME' shows";
+    ScheduleFailing, "schedule-failing", Degraded,
+        "remove that cause; the schedule tries again within 10 minutes, or at once after 'brickctl snapshot schedule'";
     DrainedBrickDown, "drained-brick-down", Degraded,
         "bring back its node and its disk, or give up its images with 'brickctl snapshot drop-brick VOLUME BRICK'";
     ImagesMissing, "images-missing", Degraded,

@@ -6,6 +6,7 @@ use crate::cluster::set_report::SetReport;
 use crate::scrub::damage::has_unreadable;
 use crate::size_text::size;
 use crate::snapshot::healing;
+use crate::snapshot::{drained, schedule};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -66,6 +67,8 @@ fn volume_faults(volume: &ObservedVolume) -> Vec<Fault> {
     let paths = volume.broken_paths.iter();
     paths
         .map(|path| Fault::new(Cause::BrokenPath, format!("mount {} cannot reach {}", path.mount, path.node)))
+        .chain(schedule::fault(&volume.state))
+        .chain(drained::faults(&volume.state))
         .collect()
 }
 

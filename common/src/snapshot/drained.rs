@@ -10,11 +10,13 @@
 //! A drained set is kept as a `SetMap` whose `in_sync` lists the bricks that are available.
 
 use super::Snapshot;
+use crate::cluster::command::snapshot::SnapshotRefusal;
 use crate::cluster::map::{MemberMap, SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::health::{Cause, Fault};
-use crate::ids::{BrickId, SetId};
+use crate::ids::{BrickId, NodeId, SetId};
 use std::borrow::Cow;
+use std::path::Path;
 
 const KEY: &str = "drained-sets";
 
@@ -51,6 +53,21 @@ fn put(map: &mut VolumeMap, set: SetMap) {
 pub fn bricks(state: &ClusterState) -> impl Iterator<Item = (&str, MemberMap)> {
     state.volumes.iter().flat_map(|(name, volume)| {
         volume.map.drained_sets().into_iter().flat_map(|set| set.members).map(|member| (name.as_str(), member))
+    })
+}
+
+/// Refuses a command that a drained brick stands in the way of.
+pub(crate) fn refuse(state: &ClusterState, is_in_the_way: impl Fn(&MemberMap) -> bool) -> Result<(), SnapshotRefusal> {
+    match bricks(state).find(|(_, brick)| is_in_the_way(brick)) {
+        Some((volume, it)) => Err(SnapshotRefusal::Drained(volume.to_owned(), format!("{}:{}", it.node_name, it.path))),
+        None => Ok(()),
+    }
+}
+
+/// Refuses a new brick that overlaps a drained one.
+pub fn check_path(state: &ClusterState, node: NodeId, path: &str) -> Result<(), SnapshotRefusal> {
+    refuse(state, |it| {
+        it.node == node && (Path::new(path).starts_with(&it.path) || Path::new(&it.path).starts_with(path))
     })
 }
 

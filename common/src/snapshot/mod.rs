@@ -6,6 +6,7 @@
 pub mod drained;
 pub mod healing;
 pub mod report;
+pub mod schedule;
 pub mod serving;
 #[cfg(test)]
 mod tests;
@@ -20,8 +21,6 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const SNAPSHOTS_MAX: usize = 256;
 /// A creation fails when this many attempts were interrupted.
 pub const ATTEMPTS_MAX: u8 = 4;
-/// A scheduled snapshot that has failed is tried again after this time.
-const RETRY_AFTER_MS: u64 = 600_000;
 
 /// The series that a scheduled snapshot belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -129,9 +128,9 @@ impl Snapshot {
     }
 }
 
-/// Whether a brick is neither being removed nor being replaced.
+/// Whether a brick is not being replaced. One that is being drained keeps its images.
 pub fn stays(map: &VolumeMap, set: SetId, brick: BrickId) -> bool {
-    !map.is_leaving(set) && map.sets[usize::from(set.0)].incoming.as_ref().is_none_or(|it| it.replaces != brick)
+    map.sets[usize::from(set.0)].incoming.as_ref().is_none_or(|it| it.replaces != brick)
 }
 
 /// A snapshot that is being made.
@@ -205,6 +204,11 @@ pub fn derive_id(base: [u8; 16], number: u64) -> [u8; 16] {
     xxhash_rust::xxh3::xxh3_128_with_seed(&base, number).to_be_bytes()
 }
 
+/// Whether a text can name a snapshot: as for a volume, and with dots after the first character.
+pub fn is_snapshot_name(name: &str) -> bool {
+    crate::volume_spec::is_volume_name(&name.replace('.', "-"))
+}
+
 /// The name of the volume in `VOLUME` or `VOLUME@SNAPSHOT`, and that of the snapshot.
 pub fn split_name(name: &str) -> (&str, Option<&str>) {
     name.split_once('@').map_or((name, None), |(volume, snapshot)| (volume, Some(snapshot)))
@@ -240,25 +244,6 @@ impl Snapshots {
         self.last_number = self.last_number.max(now_ms);
         self.unknown = Some((after, self.last_number));
         (self.creating, self.restoring) = (None, None);
-    }
-
-    /// The series that lacks a snapshot of the present hour or day. Missed ones are not made up for.
-    pub fn due(&self, now_ms: u64) -> Option<Series> {
-        let has_just_failed = self.failure.as_ref().is_some_and(|it| it.at_ms.abs_diff(now_ms) < RETRY_AFTER_MS);
-        let is_due = |series: &Series| {
-            let is_current = |it: &Snapshot| it.created_ms / series.period_ms() == now_ms / series.period_ms();
-            !self.all.iter().any(|it| it.series == Some(*series) && is_current(it))
-        };
-        self.schedule.series().map(|it| it.0).find(is_due).filter(|_| self.working_on().is_none() && !has_just_failed)
-    }
-
-    /// Deletes the oldest snapshots of a series beyond its count, except mounted ones. Time plays no part in it, so a
-    /// jump of the clock deletes no history.
-    pub(crate) fn expire(&mut self, series: Series) {
-        let Some((_, kept)) = self.schedule.series().find(|it| it.0 == series) else { return };
-        let newest_first = self.all.iter().rev().filter(|it| it.series == Some(series));
-        let expired: Vec<u64> = newest_first.skip(kept).filter(|it| it.servers.is_none()).map(|it| it.number).collect();
-        self.all.retain(|snapshot| !expired.contains(&snapshot.number));
     }
 
     pub(crate) fn next_number(&mut self, now_ms: u64) -> u64 {

@@ -1,7 +1,10 @@
 //! What `brickctl snapshot` asks for and is told.
 
-use super::{Failure, Schedule, Series, Snapshot};
+use super::schedule::{Period, Retention};
+use super::{Failure, Snapshot, drained};
+use crate::cluster::map::SetMap;
 use crate::cluster::state::VolumeState;
+use crate::ids::SetId;
 use serde::{Deserialize, Serialize};
 
 /// An order about the snapshots of one volume.
@@ -20,10 +23,20 @@ pub enum SnapshotOrder {
         name: String,
     },
     DropPrevious {},
+    DeleteMany {
+        names: Vec<String>,
+    },
+    DropBrick {
+        brick: String,
+    },
     /// `None` keeps a count.
     Schedule {
         hourly: Option<u16>,
         daily: Option<u16>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        weekly: Option<u16>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        monthly: Option<u16>,
         copy: bool,
     },
     List {},
@@ -37,7 +50,7 @@ pub struct SnapshotRow {
     /// When it was taken, in milliseconds since 1970.
     pub created_ms: u64,
     /// Set if the schedule has made it.
-    pub series: Option<Series>,
+    pub series: Option<Period>,
     /// The fewest images that one of its sets has left. With 0 it cannot be used.
     pub copies: usize,
     /// Whether it is mounted, or was in the last minute.
@@ -51,6 +64,29 @@ pub struct Work {
     pub name: String,
     /// How far it is.
     pub percent: u8,
+}
+
+/// A removed set that still serves snapshots.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct DrainedSet {
+    /// The set.
+    pub set: SetId,
+    /// Its bricks, as `NODE:/PATH`.
+    pub bricks: Vec<String>,
+    /// How many snapshots need it. With 0, its bricks are deleting their last images.
+    pub snapshots: usize,
+}
+
+impl DrainedSet {
+    /// All of a volume.
+    pub fn list(volume: &VolumeState) -> Vec<DrainedSet> {
+        let describe = |it: &SetMap| DrainedSet {
+            set: it.id,
+            bricks: it.brick_names(),
+            snapshots: drained::count_snapshots(volume, it.id),
+        };
+        volume.map.drained_sets().iter().map(describe).collect()
+    }
 }
 
 /// The snapshots of a volume.
@@ -67,21 +103,24 @@ pub struct SnapshotReport {
     /// Why the last creation or restore has failed, if it has.
     pub failure: Option<Failure>,
     /// The schedule.
-    pub schedule: Schedule,
+    pub schedule: Retention,
     /// Whether the bricks keep contents that a restore has replaced.
     pub keeps_previous: bool,
     /// Changes with every restore that succeeds.
     pub last_restore: Option<u64>,
+    /// The removed sets that still serve snapshots.
+    #[serde(default)]
+    pub drained: Vec<DrainedSet>,
 }
 
 impl From<&VolumeState> for SnapshotReport {
     fn from(volume: &VolumeState) -> SnapshotReport {
-        let snapshots = &volume.snapshots;
+        let (snapshots, map) = (&volume.snapshots, volume.map.with_drained());
         let row = |it: &Snapshot| SnapshotRow {
             name: it.name.clone(),
             created_ms: it.created_ms,
-            series: it.series,
-            copies: it.sets().map(|set| it.copies(&volume.map, set).count()).min().unwrap_or(0),
+            series: Period::of(it),
+            copies: it.sets().map(|set| it.copies(&map, set).count()).min().unwrap_or(0),
             mounted: it.servers.is_some(),
         };
         let pending =
@@ -94,7 +133,8 @@ impl From<&VolumeState> for SnapshotReport {
             restoring: snapshots.restoring.as_ref().map(|it| Work { name: it.name.clone(), percent }),
             restore_waits_for: waits_for,
             failure: snapshots.failure.clone(),
-            schedule: snapshots.schedule,
+            schedule: Retention::of(volume),
+            drained: DrainedSet::list(volume),
             last_restore: snapshots.restored,
             keeps_previous: snapshots.restored > Some(snapshots.dropped_up_to),
         }

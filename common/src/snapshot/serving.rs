@@ -21,6 +21,7 @@ impl Snapshot {
     /// Chooses the bricks that serve it. One stays as long as no other is fitter, by what the volume's sets know of
     /// their replicas, and by the nodes that are `away`.
     pub fn choose_servers(&mut self, map: &VolumeMap, away: &[NodeId]) {
+        let map = &*map.with_drained();
         let choose = |id: SetId| {
             let set = &map.sets[usize::from(id.0)];
             let is_fit = |brick: BrickId| set.in_sync.contains(&brick) && !set.held.contains_key(&brick);
@@ -39,9 +40,17 @@ impl Snapshot {
     /// The map under which it is served, while it is mounted.
     pub fn map(&self, volume: &VolumeMap) -> Option<VolumeMap> {
         let servers = self.servers.as_ref()?;
+        let volume = &*volume.with_drained();
         let image = |set: &SetMap| match servers.get(&set.id).and_then(|brick| set.member(*brick)) {
             Some(member) => SetMap { epoch: self.epoch, ..SetMap::first(set.id, vec![image_of(member, self.number)]) },
-            None => set.clone(),
+            // The set had been removed then, although it may have bricks now.
+            None => SetMap {
+                members: Vec::new(),
+                in_sync: Vec::new(),
+                catching_up: Vec::new(),
+                incoming: None,
+                ..set.clone()
+            },
         };
         let (leaving, state) = (Default::default(), RunState::Completed);
         let run = Some(Run { id: 1, leaving, state, is_forced: false, moves_parts: false });
@@ -68,7 +77,7 @@ impl Snapshot {
 /// Adds the other bricks of the volume's sets to the map of a snapshot, as replicas that are out of sync. A client then
 /// keeps sessions with their nodes, which tell it when another brick takes over.
 pub fn add_standbys(snapshot: &mut VolumeMap, volume: &VolumeMap) {
-    for (set, live) in snapshot.sets.iter_mut().zip(&volume.sets) {
+    for (set, live) in snapshot.sets.iter_mut().zip(&volume.with_drained().sets).filter(|(set, _)| !set.is_retired()) {
         let others: Vec<MemberMap> =
             live.members.iter().filter(|it| set.member_on(it.node).is_none()).cloned().collect();
         set.members.extend(others);

@@ -1,5 +1,8 @@
 //! Tests of the snapshot commands, and of what other commands mean for snapshots.
 
+mod policy;
+
+use super::schedule::{Period, due};
 use super::*;
 use crate::cluster::command::snapshot::{Cut, SnapshotAction, SnapshotRefusal};
 use crate::cluster::command::{BrickAt, Command, CreateVolume, NewBrick, Refusal, Resize, ResizeAction, apply};
@@ -93,9 +96,9 @@ fn the_schedule_expires_by_count_and_only_its_own_unmounted_snapshots() {
     cluster.act(SnapshotAction::Schedule(Schedule { hourly: 2, daily: 0, copy: false })).unwrap();
     cluster.take("manual", None, 0);
     for hour in [1, 2, 1_000_000, 3] {
-        assert_eq!(cluster.volume().snapshots.due(hour * HOUR_MS), Some(Series::Hourly));
+        assert_eq!(due(cluster.volume(), hour * HOUR_MS), Some(Period::Hourly));
         cluster.take(&format!("h{hour}"), Some(Series::Hourly), hour * HOUR_MS);
-        assert_eq!(cluster.volume().snapshots.due(hour * HOUR_MS + HOUR_MS - 1), None);
+        assert_eq!(due(cluster.volume(), hour * HOUR_MS + HOUR_MS - 1), None);
         cluster.act(SnapshotAction::Open { id: cluster.volume().snapshots.all[1].id, away: Vec::new() }).unwrap();
     }
     assert_eq!(cluster.names(), ["manual", "h1", "h1000000", "h3"]);
@@ -139,7 +142,6 @@ fn a_scheduled_snapshot_that_fails_or_is_refused_says_why_until_one_succeeds() {
     cluster.act(create("slow")).unwrap();
     let action = SnapshotAction::Fail { number: 1, reason: "full".into() };
     cluster.run(Command::Snapshot { volume, action, now_ms: HOUR_MS }).unwrap();
-    assert_eq!(cluster.volume().snapshots.due(HOUR_MS + 1), None);
     cluster.act(create("next")).unwrap();
     assert!(cluster.volume().snapshots.failure.is_some());
     cluster.act(SnapshotAction::Commit { number: 2, cut: cluster.cut(0) }).unwrap();

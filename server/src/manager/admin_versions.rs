@@ -2,14 +2,29 @@
 
 use brickfs_common::cluster::admin::AdminResult;
 use brickfs_common::membership::left::LeftReason;
+use brickfs_common::snapshot::schedule::Period;
 
 /// Removes from a reply what was added after `version`.
 pub fn downgrade(result: &mut AdminResult, version: u32) {
+    if version < 4 {
+        remove_version_4(result);
+    }
     if version < 3 {
         remove_version_3(result);
     }
     if version < 2 {
         remove_version_2(result);
+    }
+}
+
+fn remove_version_4(result: &mut AdminResult) {
+    match result {
+        AdminResult::Snapshots(report) => {
+            (report.schedule.weekly, report.schedule.monthly) = (0, 0);
+            report.snapshots.iter_mut().for_each(|row| row.series = row.series.filter(|it| *it <= Period::Daily));
+        }
+        AdminResult::Status(status) => (status.held_space, status.drained) = Default::default(),
+        _ => {}
     }
 }
 

@@ -8,6 +8,7 @@ use brickfs_common::cluster::command::{check_apart, is_normal_path};
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::BrickId;
+use brickfs_common::snapshot::drained;
 use brickfs_common::volume_spec::{is_node_name, shorten};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -141,6 +142,7 @@ fn check_against_bricks(
     but: Option<BrickId>,
 ) -> anyhow::Result<()> {
     let node = state.node_by_name(&brick.node);
+    node.map_or(Ok(()), |node| drained::check_path(state, node, &brick.path))?;
     let counts = |used: &MemberMap| Some(used.node) == node && Some(used.brick) != but;
     for (volume, used) in state.bricks().filter(|(_, used)| counts(used)) {
         let used_resolved = fs::canonicalize(&used.path).unwrap_or_else(|_| PathBuf::from(&used.path));

@@ -141,6 +141,7 @@ impl Manager {
         drop(self.thread.run(self.bricks.clone().follow_all(self.node.member.watch())));
         drop(self.thread.run(self.bricks.clone().mind_voter(self.node.clone())));
         drop(self.thread.run(snapshots::restore::watch(self.node.clone())));
+        drop(self.thread.run(snapshots::scheduler::run(self.node.clone())));
         drop(self.thread.run(snapshots::upkeep::run(self.node.clone(), self.bricks.clone())));
         drop(self.thread.run(self.scrubber.clone().run(self.node.clone(), self.asker())));
     }

@@ -6,6 +6,8 @@ use crate::cluster::elastic::{Elastic, LISTED_MAX, LayoutChange, Phase, Progress
 use crate::cluster::map::VolumeMap;
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{SetId, VolumeId};
+use crate::snapshot::drained;
+use crate::versions::CLUSTER_VERSION_0_4;
 use crate::volume_spec::VOLUME_BRICKS_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -108,6 +110,9 @@ pub(super) fn apply(state: &mut ClusterState, resize: &Resize) -> Result<(), Ref
         ResizeAction::Report { step, set, report } => take_report(&mut volume, (*step, *set), report, resize.now_ms)?,
     }
     advance(&mut volume);
+    if state.cluster_version >= CLUSTER_VERSION_0_4 {
+        drained::keep_retired(&known.map, &mut volume);
+    }
     state.volumes.insert(volume.map.name.clone(), Arc::new(volume));
     Ok(())
 }

@@ -198,13 +198,12 @@ impl Command {
     /// supports less would not know it.
     pub fn needs_version(&self) -> u32 {
         match self {
-            Command::Snapshot { action: snapshot::SnapshotAction::Healed { .. }, .. } => 8,
             Command::AddScraper(_) | Command::RotateCa(_) => crate::versions::CLUSTER_VERSION_0_3,
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
-            Command::Snapshot { action: snapshot::SnapshotAction::Skip { .. }, .. } => 8,
-            Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } | Command::Snapshot { .. } => 7,
+            Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } => 7,
+            Command::Snapshot { action, .. } => action.needs_version(),
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == crate::volume_spec::JOB_BUDGET || key == crate::volume_spec::CHANGE_INDEX_MIB =>
             {

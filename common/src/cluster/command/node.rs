@@ -2,11 +2,13 @@
 
 use crate::cluster::address::parse_address;
 use crate::cluster::command::{Refusal, check_new_serial, revoke, token};
+use crate::cluster::map::VolumeMap;
 use crate::cluster::state::{
     ADDRESSES_MAX, Certificate, ClusterState, NODE_CERTIFICATES_MAX, NODES_MAX, NodeRole, NodeState,
 };
 use crate::cluster::token::TokenHash;
 use crate::ids::{CertSerial, NodeId};
+use crate::snapshot::drained;
 use crate::volume_spec::{is_node_name, shorten};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -140,6 +142,7 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId, now_ms: u64) -> Res
         }
         return Err(Refusal::NodeHasBricks { node: name, bricks: named });
     }
+    drained::refuse(state, |brick| brick.node == node)?;
     let removed = state.nodes.remove(&node).ok_or(Refusal::UnknownNode(node))?;
     for certificate in removed.certificates.into_iter().chain(state.ca.forget(node)) {
         revoke(state, certificate.serial, certificate.ends_ms, now_ms)?;
@@ -197,6 +200,12 @@ pub(super) fn raise_version(state: &mut ClusterState, version: u32) -> Result<()
 pub(super) fn rename(state: &mut ClusterState, node: NodeId, name: &str) -> Result<(), Refusal> {
     check_name(state, node, name)?;
     node_mut(state, node)?.name = name.to_owned();
+    let has_drained = |map: &VolumeMap| map.drained_sets().iter().any(|set| set.member_on(node).is_some());
+    for volume in state.volumes.values_mut().filter(|volume| has_drained(&volume.map)) {
+        drained::edit(&mut Arc::make_mut(volume).map, |set| {
+            set.bricks_mut().filter(|it| it.node == node).for_each(|it| it.node_name = name.to_owned());
+        });
+    }
     // A volume is copied only where it has a brick there.
     let touched = state.volumes.values_mut().filter(|volume| volume.bricks().any(|member| member.node == node));
     for volume in touched {

@@ -7,8 +7,11 @@ use crate::cluster::map::{SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{BrickId, NodeId, SetId, VolumeId};
 use crate::membership::transition::SetChange;
+use crate::snapshot::schedule::{self, Period, Retention};
 use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id, healing};
-use crate::volume_spec::{is_volume_name, shorten};
+use crate::snapshot::{drained, is_snapshot_name};
+use crate::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4};
+use crate::volume_spec::shorten;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,6 +51,26 @@ pub enum SnapshotAction {
     Skip { number: u64, brick: BrickId, reason: String },
     /// Lets the bricks delete what restores have replaced.
     DropPrevious {},
+    /// Deletes all of these snapshots, or none if one is unknown.
+    DeleteMany { names: Vec<String> },
+    /// Sets the schedule with all its series.
+    Retain(Retention),
+    /// A drained brick has gone or returned.
+    SetAvailable { brick: BrickId, is_available: bool },
+    /// Forgets a drained brick with any images that it has.
+    DropBrick { brick: BrickId },
+}
+
+impl SnapshotAction {
+    pub(super) fn needs_version(&self) -> u32 {
+        match self {
+            SnapshotAction::Create { name, .. } if name.contains('.') => CLUSTER_VERSION_0_4,
+            SnapshotAction::DeleteMany { .. } | SnapshotAction::Retain(_) => CLUSTER_VERSION_0_4,
+            SnapshotAction::SetAvailable { .. } | SnapshotAction::DropBrick { .. } => CLUSTER_VERSION_0_4,
+            SnapshotAction::Healed { .. } | SnapshotAction::Skip { .. } => CLUSTER_VERSION_0_4,
+            _ => CLUSTER_VERSION_0_3,
+        }
+    }
 }
 
 /// The moment at which all sets held their changes.
@@ -66,7 +89,9 @@ pub struct Cut {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[allow(missing_docs)]
 pub enum SnapshotRefusal {
-    #[error("'{0}' is not a snapshot name: use up to 64 letters, digits, '_' or '-', and begin with a letter or digit")]
+    #[error(
+        "'{0}' is not a snapshot name: use up to 64 letters, digits, '.', '_' or '-', and begin with a letter or digit"
+    )]
     BadName(String),
     #[error("volume '{0}' has a snapshot '{1}' already: choose another name")]
     Exists(String, String),
@@ -91,6 +116,10 @@ pub enum SnapshotRefusal {
     LastCopy(String, String),
     #[error("the new brick does not have the snapshots of the old one yet")]
     AwaitsImages,
+    #[error(
+        "the removed brick {1} still serves snapshots of volume '{0}': wait until they have expired, or give up its images with 'brickctl snapshot drop-brick {0} {1}'"
+    )]
+    Drained(String, String),
     #[error("the volume's snapshots or sets have changed meanwhile")]
     Outdated,
 }
@@ -109,14 +138,19 @@ pub(super) fn apply(
     {
         return Err(SnapshotRefusal::Stopped(volume.map.name.clone()).into());
     }
-    change(volume, action, now_ms)?;
+    change(volume, action, now_ms, version >= CLUSTER_VERSION_0_4)?;
     finish_if_ready(volume, version, now_ms)?;
     let new_id = volume.map.id;
     state.clients.values_mut().filter(|client| client.volume == Some(id)).for_each(|it| it.volume = Some(new_id));
     Ok(())
 }
 
-fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Result<(), SnapshotRefusal> {
+fn change(
+    volume: &mut VolumeState,
+    action: &SnapshotAction,
+    now_ms: u64,
+    is_upgraded: bool,
+) -> Result<(), SnapshotRefusal> {
     use SnapshotAction as Action;
     let VolumeState { map, snapshots, .. } = volume;
     match action {
@@ -130,7 +164,9 @@ fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Res
         {
             return Err(SnapshotRefusal::Outdated);
         }
-        Action::Create { name, series, allows_copy } => return create(volume, name, (*series, *allows_copy), now_ms),
+        Action::Create { name, series, allows_copy } => {
+            return create(volume, name, (*series, *allows_copy), now_ms, is_upgraded);
+        }
         Action::Begin { next, .. } => {
             let creating = snapshots.creating.as_mut().filter(|_| *next > snapshots.last_number);
             let creating = creating.ok_or(SnapshotRefusal::Outdated)?;
@@ -140,22 +176,22 @@ fn change(volume: &mut VolumeState, action: &SnapshotAction, now_ms: u64) -> Res
             }
         }
         Action::Progress { percent, .. } => snapshots.creating.iter_mut().for_each(|it| it.percent = *percent),
+        Action::Commit { .. } if !is_upgraded && is_shrinking(map) => return Err(SnapshotRefusal::Outdated),
         Action::Commit { cut, .. } => return commit(volume, cut),
-        Action::Fail { reason, .. } => snapshots.fail(reason, now_ms),
-        Action::Delete { name } => {
-            let is_in_work =
-                snapshots.creating.iter().map(|it| &it.name).chain(snapshots.restoring.iter().map(|it| &it.name));
-            if is_in_work.eq([name]) {
-                snapshots.fail("it was deleted", now_ms);
-            } else {
-                find(volume, name)?;
-            }
-            volume.snapshots.all.retain(|snapshot| snapshot.name != *name);
-        }
+        Action::Fail { reason, .. } => fail(volume, reason, now_ms, is_upgraded),
+        Action::Delete { name } => return delete(volume, name, now_ms),
+        Action::DeleteMany { names } => return names.iter().try_for_each(|name| delete(volume, name, now_ms)),
         Action::Schedule(schedule) if schedule.series().map(|it| it.1).sum::<usize>() >= SNAPSHOTS_MAX => {
             return Err(SnapshotRefusal::TooMany);
         }
         Action::Schedule(schedule) => (snapshots.schedule, snapshots.failure) = (*schedule, None),
+        Action::Retain(retention) if retention.total() >= SNAPSHOTS_MAX => return Err(SnapshotRefusal::TooMany),
+        Action::Retain(retention) => schedule::set(volume, *retention, now_ms),
+        Action::SetAvailable { brick, is_available } => drained::set_available(map, *brick, *is_available),
+        Action::DropBrick { .. } if snapshots.restoring.is_some() => {
+            return Err(SnapshotRefusal::Busy(map.name.clone()));
+        }
+        Action::DropBrick { brick } => drained::forget(map, *brick),
         Action::Open { .. } if snapshots.restoring.is_some() => return Err(SnapshotRefusal::Busy(map.name.clone())),
         Action::Lost { number, brick } => {
             let holders = snapshots.all.iter_mut().filter(|it| it.number == *number).flat_map(|it| &mut it.holders);
@@ -184,19 +220,44 @@ pub(super) fn find<'a>(volume: &'a VolumeState, name: &str) -> Result<&'a Snapsh
     volume.snapshots.find(name).ok_or_else(|| SnapshotRefusal::Unknown(volume.map.name.clone(), shorten(name)))
 }
 
+fn fail(volume: &mut VolumeState, reason: &str, now_ms: u64, is_upgraded: bool) {
+    let is_scheduled = volume.snapshots.creating.as_ref().is_some_and(|it| it.series.is_some());
+    volume.snapshots.fail(reason, now_ms);
+    if is_upgraded && is_scheduled && schedule::lacks_space(reason) {
+        schedule::expire_for_space(volume, now_ms);
+    }
+}
+
+fn delete(volume: &mut VolumeState, name: &str, now_ms: u64) -> Result<(), SnapshotRefusal> {
+    let snapshots = &mut volume.snapshots;
+    let in_work = snapshots.creating.iter().map(|it| &it.name).chain(snapshots.restoring.iter().map(|it| &it.name));
+    if in_work.eq([name]) {
+        snapshots.fail(schedule::CANCELLED, now_ms);
+    } else {
+        find(volume, name)?;
+    }
+    volume.snapshots.all.retain(|snapshot| snapshot.name != name);
+    Ok(())
+}
+
+fn is_shrinking(map: &VolumeMap) -> bool {
+    map.live_sets().any(|set| map.is_leaving(set.id))
+}
+
 fn create(
     VolumeState { map, snapshots, .. }: &mut VolumeState,
     name: &str,
     (series, allows_copy): (Option<Series>, bool),
     now_ms: u64,
+    is_upgraded: bool,
 ) -> Result<(), SnapshotRefusal> {
     let volume = map.name.clone();
     let obstacle = match () {
-        () if !is_volume_name(name) => return Err(SnapshotRefusal::BadName(shorten(name))),
+        () if !is_snapshot_name(name) => return Err(SnapshotRefusal::BadName(shorten(name))),
         () if snapshots.find(name).is_some() => return Err(SnapshotRefusal::Exists(volume, name.to_owned())),
         () if snapshots.working_on().is_some() => return Err(SnapshotRefusal::Busy(volume)),
         () if snapshots.all.len() >= SNAPSHOTS_MAX => Some(SnapshotRefusal::TooMany),
-        () => map.live_sets().any(|set| map.is_leaving(set.id)).then_some(SnapshotRefusal::Changing(volume)),
+        () => (!is_upgraded && is_shrinking(map)).then_some(SnapshotRefusal::Changing(volume)),
     };
     let number = snapshots.next_number(now_ms);
     snapshots.creating = Some(Creation { number, attempts: 0, name: name.to_owned(), series, allows_copy, percent: 0 });
@@ -211,7 +272,8 @@ fn create(
 }
 
 /// A set with another epoch may have had another primary, which did not hold its changes.
-fn commit(VolumeState { map, snapshots, .. }: &mut VolumeState, cut: &Cut) -> Result<(), SnapshotRefusal> {
+fn commit(volume: &mut VolumeState, cut: &Cut) -> Result<(), SnapshotRefusal> {
+    let VolumeState { map, snapshots, .. } = volume;
     let has_held =
         |set: &SetMap| cut.sets.get(&set.id).is_some_and(|(epoch, it)| *epoch == set.epoch && !it.is_empty());
     let is_current = cut.generation == map.layout.generation && map.layout_change().is_none();
@@ -233,16 +295,19 @@ fn commit(VolumeState { map, snapshots, .. }: &mut VolumeState, cut: &Cut) -> Re
     if !snapshot.is_safe(map) {
         return Err(SnapshotRefusal::Outdated);
     }
+    let period = Period::of(&snapshot);
     snapshots.all.push(snapshot);
     snapshots.failure = None;
-    series.into_iter().for_each(|series| snapshots.expire(series));
+    period.into_iter().for_each(|period| schedule::expire(volume, period));
     Ok(())
 }
 
 /// Runs after every command. Unless it is a loss, a repair or about snapshots, it may not drop the last copy of a snapshot.
 pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Command) -> Result<(), SnapshotRefusal> {
     let heals_images = old.cluster_version >= crate::versions::CLUSTER_VERSION_0_4;
+    let keeps_drained = old.cluster_version >= CLUSTER_VERSION_0_4;
     let is_exempt = match command {
+        Command::Resize(_) => keeps_drained,
         Command::ChangeSet(it) if healing::delays_join(old, (it.set.volume, it.set.set), &it.change) => {
             return Err(SnapshotRefusal::AwaitsImages);
         }
@@ -256,8 +321,12 @@ pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Comma
         if after.as_ref().is_some_and(|after| Arc::ptr_eq(before, after)) {
             continue;
         }
-        let is_dropped = |it: &&Snapshot| after.as_ref().is_none_or(|after| it.is_endangered(&before.map, &after.map));
-        let safe = before.snapshots.all.iter().filter(|it| !is_exempt && it.is_safe(&before.map));
+        let leaves = |it: &Snapshot, map: &VolumeMap| !keeps_drained && it.sets().any(|set| map.is_leaving(set));
+        let is_dropped = |it: &&Snapshot| {
+            after.as_ref().is_none_or(|after| it.is_endangered(&before.map, &after.map) || leaves(it, &after.map))
+        };
+        let images = before.map.with_drained();
+        let safe = before.snapshots.all.iter().filter(|it| !is_exempt && it.is_safe(&images) && !leaves(it, &images));
         let dropped: Vec<String> = safe.filter(is_dropped).map(|it| format!("'{}'", it.name)).collect();
         if !dropped.is_empty() {
             let more = if dropped.len() > 3 { format!(" and {} more", dropped.len() - 3) } else { String::new() };
@@ -272,7 +341,7 @@ fn adapt(before: &VolumeState, after: &mut VolumeState) {
     let has_other_bricks = !before.bricks().eq(after.bricks()) || is_changing(&after.map);
     let VolumeState { map, started, snapshots, .. } = after;
     match (&snapshots.creating, &snapshots.restoring) {
-        (Some(_), _) if before.started && !*started => snapshots.fail("the volume was stopped", 0),
+        (Some(_), _) if before.started && !*started => snapshots.fail(schedule::STOPPED, 0),
         (_, Some(_)) if *started => snapshots.fail("the volume was started, and keeps its contents", 0),
         (_, Some(_)) if has_other_bricks => snapshots.fail("the volume's bricks were changed", 0),
         _ => {}

@@ -10,6 +10,7 @@ use crate::membership::left::note_left;
 use crate::membership::spread::choose_primaries;
 use crate::membership::transition::apply_least;
 use crate::scrub::{Pass, ScrubAction};
+use crate::snapshot::drained;
 use crate::stripes::{self, Stripes};
 use crate::versions::CLUSTER_VERSION_0_3;
 use crate::volume_spec::{self, CHECKSUMS, LEASE, MIN_IN_SYNC, REPLICA_MAX, SET_OPTIONS, VOLUME_BRICKS_MAX, shorten};
@@ -310,6 +311,7 @@ pub(super) fn check_new_brick(state: &ClusterState, new: &NewBrick) -> Result<St
         return Err(Refusal::BadPath(shorten(&new.path)));
     }
     let shown = format!("{}:{}", node.name, new.path);
+    drained::check_path(state, new.node, &new.path)?;
     for (volume, used) in state.bricks() {
         if used.brick == new.brick {
             return Err(Refusal::IdUsed(new.brick.to_string()));

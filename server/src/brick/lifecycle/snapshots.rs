@@ -22,7 +22,7 @@ use std::path::Path;
 /// returns the first.
 pub fn collect_garbage(volume: &VolumeState, node: NodeId) -> anyhow::Result<()> {
     let (snapshots, mut result) = (&volume.snapshots, Ok(()));
-    for member in volume.members().filter(|member| member.node == node) {
+    for member in volume.with_drained().members().filter(|member| member.node == node) {
         let brick = Path::new(&member.path);
         // Another disk may be mounted there.
         if !format::read_identity(brick).is_ok_and(|it| it.is_some_and(|it| it.brick == member.brick)) {
@@ -41,11 +41,13 @@ pub fn collect_garbage(volume: &VolumeState, node: NodeId) -> anyhow::Result<()>
 /// The images that the cluster expects of this node's bricks, and that they do not have. They may have been deleted by
 /// hand, or after the backup that the cluster state comes from.
 pub fn find_missing(volume: &VolumeState, node: NodeId) -> Vec<(u64, BrickId)> {
-    let (map, mut missing) = (&volume.map, Vec::new());
+    let (map, mut missing) = (&*volume.map.with_drained(), Vec::new());
     for (set, member) in map.live_sets().filter_map(|set| Some((set, set.member_on(node)?))) {
         let brick = Path::new(&member.path);
         let is_it = |found: BrickIdentity| {
-            (found.volume, found.brick, found.incarnation) == (map.id, member.brick, member.incarnation)
+            // A drained brick keeps its volume ID through a restore.
+            let is_of_volume = found.volume == map.id || volume.map.is_retired(set.id);
+            is_of_volume && (found.brick, found.incarnation) == (member.brick, member.incarnation)
         };
         let is_mounted = || format::read_identity(brick).is_ok_and(|found| found.is_some_and(is_it));
         let held = volume.snapshots.all.iter().filter(|it| it.copies(map, set.id).any(|holder| holder == member));

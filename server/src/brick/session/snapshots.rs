@@ -28,7 +28,8 @@ pub(super) async fn open(
     if snapshot.servers.is_some() {
         return Ok(Some(origin));
     }
-    if snapshot.sets().any(|set| snapshot.copies(&volume.map, set).next().is_none()) {
+    let map = volume.map.with_drained();
+    if snapshot.sets().any(|set| snapshot.copies(&map, set).next().is_none()) {
         return Err(SnapshotRefusal::Incomplete(name.to_owned()).to_string());
     }
     let action = SnapshotAction::Open { id: snapshot.id, away: Vec::new() };

@@ -1,17 +1,25 @@
-//! The manager's part in snapshots: the operator's commands here, and the background work in `upkeep`.
+//! The manager's part in snapshots: the operator's commands here, and the background work in its modules.
 
+mod drained;
 pub(super) mod restore;
+pub(super) mod scheduler;
 pub(super) mod upkeep;
 
+use crate::manager::brick_path::parse_brick;
 use crate::manager::node::now_ms;
+use crate::manager::resize::propose_checked;
 use crate::manager::service::option;
 use crate::manager::{CommandId, Manager};
 use crate::metrics::figures::SnapshotFigures;
+use anyhow::{Context as _, bail, ensure};
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
-use brickfs_common::snapshot::Schedule;
+use brickfs_common::ids::BrickId;
+use brickfs_common::snapshot::SNAPSHOTS_MAX;
 use brickfs_common::snapshot::report::{SnapshotOrder, SnapshotReport};
+use brickfs_common::snapshot::schedule::{Period, Retention};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 
 /// A change as the audit log says it.
 pub(super) fn describe(volume: &str, order: &SnapshotOrder) -> Option<String> {
@@ -20,8 +28,11 @@ pub(super) fn describe(volume: &str, order: &SnapshotOrder) -> Option<String> {
         SnapshotOrder::Delete { name } => format!("snapshot delete {volume} {name}"),
         SnapshotOrder::Restore { name } => format!("snapshot restore {volume} {name}"),
         SnapshotOrder::DropPrevious {} => format!("snapshot drop-previous {volume}"),
-        SnapshotOrder::Schedule { hourly, daily, .. } => {
-            format!("snapshot schedule {volume}{}{}", option("hourly", hourly), option("daily", daily))
+        SnapshotOrder::DeleteMany { names } => format!("snapshot delete {volume} {}", names.join(" ")),
+        SnapshotOrder::DropBrick { brick } => format!("snapshot drop-brick {volume} {brick}"),
+        SnapshotOrder::Schedule { hourly, daily, weekly, monthly, .. } => {
+            let counts = [("hourly", hourly), ("daily", daily), ("weekly", weekly), ("monthly", monthly)];
+            format!("snapshot schedule {volume}{}", counts.map(|(name, count)| option(name, count)).concat())
         }
         SnapshotOrder::List {} => return None,
     })
@@ -30,19 +41,67 @@ pub(super) fn describe(volume: &str, order: &SnapshotOrder) -> Option<String> {
 /// Commits an order. The bricks carry it out in the background.
 pub(super) fn change(manager: &Manager, id: CommandId, volume: &str, order: &SnapshotOrder) -> anyhow::Result<()> {
     let volume = manager.volume(volume)?;
-    let action = match order.clone() {
+    propose_checked(manager, id, || {
+        Ok(Command::Snapshot { volume: volume.map.id, action: action_for(manager, &volume, order)?, now_ms: now_ms() })
+    })
+}
+
+fn action_for(manager: &Manager, volume: &VolumeState, order: &SnapshotOrder) -> anyhow::Result<SnapshotAction> {
+    Ok(match order.clone() {
         SnapshotOrder::Create { name, copy } => SnapshotAction::Create { name, series: None, allows_copy: copy },
         SnapshotOrder::Delete { name } => SnapshotAction::Delete { name },
         SnapshotOrder::Restore { name } => SnapshotAction::Restore { name },
         SnapshotOrder::DropPrevious {} => SnapshotAction::DropPrevious {},
-        SnapshotOrder::Schedule { hourly, daily, copy } => {
-            let old = volume.snapshots.schedule;
+        SnapshotOrder::DeleteMany { names } => SnapshotAction::DeleteMany { names },
+        SnapshotOrder::DropBrick { brick } => SnapshotAction::DropBrick { brick: find_drained(volume, &brick)? },
+        SnapshotOrder::Schedule { hourly, daily, weekly, monthly, copy } => {
+            let old = Retention::of(volume);
             let (hourly, daily) = (hourly.unwrap_or(old.hourly), daily.unwrap_or(old.daily));
-            SnapshotAction::Schedule(Schedule { hourly, daily, copy: (copy || old.copy) && (hourly, daily) != (0, 0) })
+            let (weekly, monthly) = (weekly.unwrap_or(old.weekly), monthly.unwrap_or(old.monthly));
+            let mut new = Retention { hourly, daily, weekly, monthly, copy: copy || old.copy };
+            new.copy &= new.total() > 0;
+            // A schedule that does not work can always be reduced.
+            if new.series().any(|(period, count)| count > old.count(period)) {
+                check_schedule(manager, volume, new)?;
+            }
+            match manager.state()?.cluster_version < CLUSTER_VERSION_0_4 && (weekly, monthly) == (0, 0) {
+                true => SnapshotAction::Schedule(new.released()),
+                false => SnapshotAction::Retain(new),
+            }
         }
-        SnapshotOrder::List {} => return Ok(()),
-    };
-    manager.command(id, Command::Snapshot { volume: volume.map.id, action, now_ms: now_ms() })
+        SnapshotOrder::List {} => bail!("not a change"),
+    })
+}
+
+fn find_drained(volume: &VolumeState, text: &str) -> anyhow::Result<BrickId> {
+    let (brick, name) = (parse_brick(text)?, &volume.map.name);
+    let mut drained = volume.map.drained_sets().into_iter().flat_map(|set| set.members);
+    drained.find(|it| it.node_name == brick.node && it.path == brick.path).map(|it| it.brick).with_context(|| {
+        format!("{brick} is not a removed brick that serves snapshots of volume '{name}': see 'brickctl snapshot list {name}'")
+    })
+}
+
+/// Refuses a schedule that cannot work. A brick that does not answer is assumed to be suitable.
+fn check_schedule(manager: &Manager, volume: &VolumeState, retention: Retention) -> anyhow::Result<()> {
+    let expires = |period: Period| retention.count(period) > 0;
+    let others = volume.snapshots.all.iter().filter(|it| !Period::of(it).is_some_and(expires)).count();
+    let (name, total) = (&volume.map.name, retention.total());
+    ensure!(
+        total + others < SNAPSHOTS_MAX,
+        "volume '{name}' can have {SNAPSHOTS_MAX} snapshots and has {others} that do not expire, but this schedule needs \
+         room for {total} and one more: keep fewer"
+    );
+    let copying = if retention.copy { Vec::new() } else { space::bricks_without_reflinks(manager, volume)? };
+    if let Some(member) = volume.members().find(|member| copying.contains(&member.brick)) {
+        bail!(
+            "brick {}:{} is on a file system without reflinks, so each snapshot is a full copy: add --copy if it has room \
+             for {} of them",
+            member.node_name,
+            member.path,
+            total + 1
+        );
+    }
+    Ok(())
 }
 
 /// What the metrics and the page show.
@@ -52,7 +111,7 @@ pub(super) fn figures(volume: &VolumeState) -> Option<SnapshotFigures> {
     Some(SnapshotFigures {
         count: report.snapshots.len() as u64,
         age_s: newest.map(|row| now_ms().saturating_sub(row.created_ms) / 1_000),
-        interval_s: report.schedule.series().next().map(|(series, _)| series.period_ms() / 1_000),
+        interval_s: report.schedule.series().next().map(|(series, _)| series.length_ms() / 1_000),
         failure: report.failure.map(|it| format!("'{}': {}", it.name, it.reason)),
     })
 }

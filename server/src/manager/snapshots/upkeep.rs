@@ -1,5 +1,5 @@
 //! A node's background work for snapshots. It deletes unwanted images, copies images for a restore, and closes the
-//! snapshots that nobody has mounted. The Raft leader also starts the scheduled ones.
+//! snapshots that nobody has mounted.
 
 use crate::brick::lifecycle::snapshots::{collect_garbage, find_missing};
 use crate::manager::bricks::Bricks;
@@ -9,12 +9,10 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::VolumeId;
-use brickfs_common::snapshot::Series;
 use futures::executor::block_on;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use time::OffsetDateTime;
 use tokio::task::JoinHandle;
 
 const TICK: Duration = Duration::from_secs(5);
@@ -60,17 +58,17 @@ struct Worker {
 
 impl Worker {
     fn work(mut self, volume: &VolumeState) -> Worker {
-        if let Some(series) = volume.snapshots.due(now_ms()).filter(|_| volume.started && self.leads()) {
-            let (name, allows_copy) = (scheduled_name(series, now_ms()), volume.snapshots.schedule.copy);
-            self.send(volume, SnapshotAction::Create { name, series: Some(series), allows_copy });
-        }
         self.close_idle(volume);
         self.avoid_dead_nodes(volume);
         for (number, brick) in find_missing(volume, self.node.id) {
             tracing::warn!(volume = volume.map.name, %brick, number, "a brick has lost its image of a snapshot");
             self.send(volume, SnapshotAction::Lost { number, brick });
         }
-        if let Err(error) = collect_garbage(volume, self.node.id)
+        let collected = collect_garbage(volume, self.node.id);
+        for action in super::drained::find_news(&self.node, volume, collected.is_ok()) {
+            self.send(volume, action);
+        }
+        if let Err(error) = collected
             && self.warned.is_none_or(|at| at.elapsed() > WARN_EVERY)
         {
             tracing::warn!(volume = volume.map.name, "the space of a deleted snapshot is not freed yet: {error:#}");
@@ -120,18 +118,4 @@ impl Worker {
             }
         }
     }
-}
-
-/// `hourly-20260301-1400`, in UTC.
-fn scheduled_name(series: Series, now_ms: u64) -> String {
-    let at = OffsetDateTime::from_unix_timestamp((now_ms / 1_000) as i64).unwrap_or(OffsetDateTime::UNIX_EPOCH);
-    format!(
-        "{}-{:04}{:02}{:02}-{:02}{:02}",
-        series.name(),
-        at.year(),
-        u8::from(at.month()),
-        at.day(),
-        at.hour(),
-        at.minute()
-    )
 }
