@@ -22,6 +22,7 @@ mod progress;
 mod raft_table;
 mod resize_text;
 mod scrub_text;
+mod snapshot_text;
 mod volume_text;
 
 use args::{Args, Group};

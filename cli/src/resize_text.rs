@@ -2,6 +2,7 @@
 
 use crate::clock::{date, span};
 use crate::output::{size, table};
+use crate::snapshot_text::describe_held;
 use brickfs_common::cluster::elastic::{Amount, Phase, Skipped};
 use brickfs_common::cluster::resize_plan::{Loss, ResizePlan};
 use brickfs_common::cluster::resize_report::{Operation, ResizeState, ResizeStatus, SetResizeStatus};
@@ -53,6 +54,14 @@ pub fn describe_plan(plan: &ResizePlan) -> String {
         ]);
     }
     text.push_str(&table(&rows));
+    text.push_str(&describe_held(&plan.volume, &plan.held_space));
+    for set in plan.sets.iter().filter(|set| set.retained_bytes > 0) {
+        let (id, bytes) = (set.set, size(set.retained_bytes));
+        let _ = writeln!(
+            text,
+            "Set {id} does not get about {bytes} back while snapshots or previous contents hold the moved files."
+        );
+    }
     if plan.hard_linked > 0 {
         let _ = writeln!(text, "Staying in place because of hard links: {}.", files(plan.hard_linked));
     }
@@ -70,7 +79,12 @@ pub fn describe_shortage(plan: &ResizePlan) -> Option<String> {
             .then(|| format!("the data would not fit: the other bricks of volume '{name}' lack inodes"));
     };
     let (bricks, missing) = (set.bricks.join(" "), size(set.missing_bytes));
-    Some(format!("the data would not fit: set {} of volume '{}' ({bricks}) lacks {missing}", set.set, plan.volume))
+    let hint =
+        if plan.held_space.is_empty() { "" } else { ", and snapshots keep the space of moved and deleted files" };
+    Some(format!(
+        "the data would not fit: set {} of volume '{}' ({bricks}) lacks {missing}{hint}",
+        set.set, plan.volume
+    ))
 }
 
 /// What `status` prints.

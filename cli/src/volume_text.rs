@@ -4,6 +4,7 @@ use crate::clock::date;
 use crate::output::{not_healthy, size, table};
 use crate::problem_text::{causes_of, describe_problems, describe_reason};
 use crate::raft_table::describe_no_majority;
+use crate::snapshot_text::{describe_drained, describe_held};
 use brickfs_common::cluster::admin::{VolumeInfo, VolumeStatus};
 use brickfs_common::cluster::set_report::{LeftReport, ReplaceReport, SetReport};
 use brickfs_common::health::{Cause, Problem};
@@ -89,7 +90,7 @@ pub fn describe_status(status: &VolumeStatus) -> String {
             let _ = writeln!(text, "{}:{}: damaged: {damage}", brick.node, brick.path);
         }
     }
-    text
+    text + &describe_held(&status.name, &status.held_space) + &describe_drained(&status.drained)
 }
 
 /// A line for each set, and one for each brick that is not in sync, or is held.
@@ -178,6 +179,8 @@ mod tests {
             sets: vec![set.clone()],
             no_majority: None,
             broken_paths: Vec::new(),
+            held_space: Vec::new(),
+            drained: Vec::new(),
         };
         let text = describe_status(&status);
         assert!(text.contains("1    degraded  7      n1:/b    1 of 2   0            1\n"), "{text}");

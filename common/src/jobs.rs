@@ -31,6 +31,8 @@ pub enum JobKind {
     Imaging,
     /// Copies the images of snapshots that a brick lacks.
     ImageHeal,
+    /// Estimates the space that snapshots hold.
+    SnapshotSpace,
     /// Adds missing checksums.
     Checksums,
     /// Looks after the parts of striped files.
@@ -54,6 +56,7 @@ impl JobKind {
             JobKind::RecoveryScan => "recovery-scan",
             JobKind::Imaging => "imaging",
             JobKind::ImageHeal => "image-heal",
+            JobKind::SnapshotSpace => "snapshot-space",
             JobKind::Checksums => "checksums",
             JobKind::StripeParts => "stripe-parts",
             JobKind::Other => "other",

@@ -192,6 +192,8 @@ mod tests {
             sets,
             no_majority: None,
             broken_paths: Vec::new(),
+            held_space: Vec::new(),
+            drained: Vec::new(),
         };
         assert_eq!(progress_of(&status, "n1:/a", Duration::ZERO), Progress::InSync);
         assert_eq!(progress_of(&status, "n1:/b", Duration::ZERO), Progress::OnItsWay("is catching up".into(), Some(7)));

@@ -5,6 +5,7 @@ use crate::cluster::elastic::{Amount, Skipped, Survey};
 use crate::cluster::map::{SetMap, VolumeMap};
 use crate::cluster::resize_report::{Operation, ResizeState};
 use crate::ids::{BrickId, NodeId, SetId};
+use crate::snapshot::space::HeldSpace;
 use crate::volume_spec::reserve_percent;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,6 +49,9 @@ pub struct ResizePlan {
     pub fits: bool,
     /// Every replica set of the volume.
     pub sets: Vec<PlannedSet>,
+    /// What snapshots and previous contents take on the bricks now.
+    #[serde(default)]
+    pub held_space: Vec<HeldSpace>,
 }
 
 /// One replica set before and after a run.
@@ -69,6 +73,9 @@ pub struct PlannedSet {
     pub available_after_bytes: u64,
     /// How many bytes that file system lacks, the volume's `reserve` included; 0 if the data fits.
     pub missing_bytes: u64,
+    /// About how much of the data that would leave it stays allocated, because snapshots or previous contents share it.
+    #[serde(default)]
+    pub retained_bytes: u64,
 }
 
 /// What `remove-brick force` is known to lose.
@@ -140,15 +147,25 @@ fn disks_of<'a>(set: &'a SetMap, disks: &'a Disks) -> impl Iterator<Item = &'a D
     set.members.iter().filter_map(|member| disks.get(&member.brick))
 }
 
+/// A brick that has not been measured is assumed to share all its data.
+fn retained_bytes(set: &SetMap, survey: &Survey, held: &[HeldSpace]) -> u64 {
+    let (outgoing, stored): (Amount, u64) = (survey.moves.values().copied().sum(), survey.stored.bytes);
+    let own = held.iter().filter(|it| set.member(it.id).is_some());
+    let shared = own.map(|it| it.estimate.map_or(stored, |estimate| estimate.shared_bytes.min(stored))).max();
+    scale(outgoing.bytes, shared.unwrap_or(0), stored)
+}
+
 /// Combines the sets' surveys into a plan. `leaving` is empty for a rebalance.
 pub fn compute_plan(
     map: &VolumeMap,
     leaving: &BTreeSet<SetId>,
     surveys: &BTreeMap<SetId, Survey>,
     disks: &Disks,
+    held: &[HeldSpace],
 ) -> ResizePlan {
     let incoming = |set: SetId| -> Amount { surveys.values().filter_map(|from| from.moves.get(&set)).copied().sum() };
     let outgoing = |set: SetId| -> Amount { surveys.get(&set).iter().flat_map(|it| it.moves.values().copied()).sum() };
+    let retained = |set: &SetMap| surveys.get(&set.id).map_or(0, |survey| retained_bytes(set, survey, held));
     // By file system: the bytes that arrive on it and the bytes that leave it.
     let mut flows: BTreeMap<(NodeId, u64), (u64, u64)> = BTreeMap::new();
     let mut inodes_left: BTreeMap<(NodeId, u64), i128> = BTreeMap::new();
@@ -161,7 +178,7 @@ pub fn compute_plan(
             }
             let (arriving, freed) = flows.entry(disk.key()).or_default();
             *arriving = arriving.saturating_add(incoming(set.id).bytes);
-            *freed = freed.saturating_add(outgoing(set.id).bytes);
+            *freed = freed.saturating_add(outgoing(set.id).bytes - retained(set));
         }
     }
     let reserve = reserve_percent(&map.options);
@@ -187,6 +204,7 @@ pub fn compute_plan(
             total_bytes,
             available_after_bytes,
             missing_bytes: if arriving.bytes > 0 { missing } else { 0 },
+            retained_bytes: retained(set),
         }
     };
     let sets: Vec<PlannedSet> = map.live_sets().map(plan_set).collect();
@@ -198,6 +216,7 @@ pub fn compute_plan(
         hard_linked: surveys.values().map(|survey| survey.hard_linked).sum(),
         fits: sets.iter().all(|set| set.missing_bytes == 0) && inodes_left.values().all(|left| *left >= 0),
         sets,
+        held_space: held.to_vec(),
     }
 }
 
@@ -256,7 +275,8 @@ mod tests {
         let moves = [(SetId(1), amount(300)), (SetId(2), amount(300))].into();
         let surveys = [(SetId(0), Survey { stored: Amount { files: 2, bytes: 600 }, moves, ..Survey::default() })];
         let missing = |disks: [Disk; 3]| -> Vec<u64> {
-            let plan = compute_plan(&map_of(&[1; 3]), &[SetId(0)].into(), &surveys.clone().into(), &by_brick(&disks));
+            let plan =
+                compute_plan(&map_of(&[1; 3]), &[SetId(0)].into(), &surveys.clone().into(), &by_brick(&disks), &[]);
             assert_eq!((plan.to_move.bytes, plan.sets[0].stored_after), (600, Amount::default()));
             assert_eq!(plan.fits, plan.sets.iter().all(|set| set.missing_bytes == 0));
             plan.sets.iter().map(|set| set.missing_bytes).collect()

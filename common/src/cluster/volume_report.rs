@@ -7,6 +7,8 @@ use crate::cluster::set_report::SetReport;
 use crate::cluster::state::VolumeState;
 use crate::health::Problem;
 use crate::ids::{BrickId, SetId, VolumeId};
+use crate::snapshot::report::DrainedSet;
+use crate::snapshot::space::HeldSpace;
 use crate::volume_spec;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -83,6 +85,12 @@ pub struct VolumeStatus {
     /// Mounts that cannot reach the primaries of some sets.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub broken_paths: Vec<BrokenPath>,
+    /// What snapshots and previous contents take on the bricks. Since admin version 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub held_space: Vec<HeldSpace>,
+    /// The removed sets that still serve snapshots. Since admin version 4.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub drained: Vec<DrainedSet>,
 }
 
 /// How one brick is.

@@ -142,7 +142,13 @@ impl SetView<'_> {
         let mut faults = status.faults.clone();
         faults.extend(healing::brick_fault(&self.volume.state, self.set.id, member));
         if status.is_full {
-            faults.push(Fault::new(Cause::Full, "full, so writes to its set fail with ENOSPC"));
+            let snapshots = &self.volume.state.snapshots;
+            let hint = match (snapshots.restored > Some(snapshots.dropped_up_to), snapshots.all.is_empty()) {
+                (true, _) => "; 'brickctl snapshot drop-previous' frees the contents from before the last restore",
+                (false, false) => "; deleted files keep their space until their snapshots are deleted too",
+                (false, true) => "",
+            };
+            faults.push(Fault::new(Cause::Full, format!("full, so writes to its set fail with ENOSPC{hint}")));
         }
         if !status.damage.is_empty() {
             faults.push(Fault::new(Cause::Damaged, format!("objects with damaged metadata: {}", status.damage.len())));

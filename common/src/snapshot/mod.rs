@@ -8,6 +8,7 @@ pub mod healing;
 pub mod report;
 pub mod schedule;
 pub mod serving;
+pub mod space;
 #[cfg(test)]
 mod tests;
 

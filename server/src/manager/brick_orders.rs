@@ -23,6 +23,7 @@ use crate::manager::replicas;
 use crate::manager::resize::add::{MakeAdded, make_added};
 use crate::manager::resize::checks::disks_here;
 use crate::manager::scrub::commands::{FileOnBrick, accept_here, list_here};
+use crate::manager::snapshots::space;
 use crate::manager::{CommandId, Manager, replace};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
@@ -165,6 +166,20 @@ pub enum BrickOrder {
     ListDamage(FileOnBrick),
     /// Take the present contents of a damaged file as correct. Since cluster version 7.
     AcceptDamage(FileOnBrick),
+    /// Answers the ID and the `Estimate` of each brick whose snapshots have been measured. Since 0.4.0.
+    HeldSpace {
+        /// The volume.
+        volume: VolumeId,
+        /// The node waits until its cluster state is at least this recent.
+        applied: u64,
+    },
+    /// Answers the bricks whose file system cannot share blocks. Since 0.4.0.
+    WithoutReflinks {
+        /// The volume.
+        volume: VolumeId,
+        /// The node waits until its cluster state is at least this recent.
+        applied: u64,
+    },
     /// A question or order about mounts.
     Activity(ActivityOrder),
     /// The Raft leader is stopping: start an election. Answers whether the node did.
@@ -180,6 +195,7 @@ impl BrickOrder {
         match self {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
             BrickOrder::StoreChecksums { .. } => None,
+            BrickOrder::HeldSpace { .. } | BrickOrder::WithoutReflinks { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
@@ -201,6 +217,7 @@ impl BrickOrder {
 
 impl Manager {
     /// Carries out an order, on a thread that may block. Answers the JSON of its result.
+    #[allow(clippy::too_many_lines)] // one short arm for each order
     pub fn carry_out(&self, order: BrickOrder) -> anyhow::Result<Vec<u8>> {
         Ok(match order {
             BrickOrder::Check { volume, force, bricks, applied } => {
@@ -253,6 +270,13 @@ impl Manager {
             }
             BrickOrder::ListDamage(file) => serde_json::to_vec(&list_here(self, &file)?)?,
             BrickOrder::AcceptDamage(file) => serde_json::to_vec(&accept_here(self, &file)?)?,
+            BrickOrder::HeldSpace { volume, applied } => {
+                serde_json::to_vec(&space::held_here(self, self.state_of(applied)?.volume_by_id(volume)))?
+            }
+            BrickOrder::WithoutReflinks { volume, applied } => serde_json::to_vec(&space::without_reflinks_here(
+                self.node.id,
+                self.state_of(applied)?.volume_by_id(volume),
+            ))?,
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Settle { volume, applied } => {

@@ -103,6 +103,7 @@ pub struct Manager {
     heals: heal::Jobs,
     prechecks: heal::precheck::Prechecks,
     surveys: Surveys,
+    measurements: snapshots::space::Measurements,
     scrubber: Arc<scrub::Scrubber>,
 }
 
@@ -126,6 +127,7 @@ impl Manager {
             heals,
             prechecks: Default::default(),
             surveys: Surveys::default(),
+            measurements: Default::default(),
             scrubber,
         })
     }

@@ -9,6 +9,7 @@ use crate::manager::peers::look::Look;
 use crate::manager::peers::reach::Sight;
 use crate::manager::raft::{RaftStatus, Role};
 use crate::manager::scrub::paths;
+use crate::manager::snapshots::space;
 use brickfs_common::cluster::admin::{BrickReport, NodeInfo, PeerInfo, VolumeInfo, VolumeStatus};
 use brickfs_common::cluster::report::{
     ClusterReport, DEGRADED_SHOWN, NodeReport, RaftMemberReport, RaftNode, RaftReport, RaftRole, Unreachable,
@@ -19,6 +20,7 @@ use brickfs_common::health::{Cause, Observed, ObservedRaft};
 use brickfs_common::ids::NodeId;
 use brickfs_common::jobs::JobReport;
 use brickfs_common::scrub::report::{Damage, list_damage};
+use brickfs_common::snapshot::report::DrainedSet;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -223,6 +225,8 @@ pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<Vol
         sets: verdict.sets(name).to_vec(),
         bricks,
         broken_paths: volume.broken_paths.clone(),
+        held_space: space::held(manager, &volume.state)?,
+        drained: DrainedSet::list(&volume.state),
         no_majority: observed.raft.no_majority,
     })
 }

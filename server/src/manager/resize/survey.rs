@@ -5,6 +5,7 @@
 use super::checks::{self, set_failed};
 use super::{check_replica, sets_of};
 use crate::manager::Manager;
+use crate::manager::snapshots::space;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::resize_plan::{Loss, SurveyAnswer, compute_plan, weights_of};
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,11 +116,12 @@ fn prepare_survey(manager: &Manager, order: &SurveyOrder<'_>) -> anyhow::Result<
     }
     super::try_start(manager, &volume, leaving.clone())?;
     let disks = checks::check_sets_ready(manager, &volume)?;
+    let held = space::held(manager, &volume)?;
     Ok(Box::new(move || {
         let map = &volume.map;
         let layout =
             if is_removal { map.layout_without(&weights_of(map), &leaving) } else { map.coming_layout().clone() };
         let surveys = host.survey(map.id, &layout, &leaving).map_err(|failure| set_failed(map, failure))?;
-        Ok(SurveyAnswer::Plan(compute_plan(map, &leaving, &surveys, &disks)))
+        Ok(SurveyAnswer::Plan(compute_plan(map, &leaving, &surveys, &disks, &held)))
     }))
 }

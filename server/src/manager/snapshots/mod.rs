@@ -3,6 +3,7 @@
 mod drained;
 pub(super) mod restore;
 pub(super) mod scheduler;
+pub(super) mod space;
 pub(super) mod upkeep;
 
 use crate::manager::brick_path::parse_brick;

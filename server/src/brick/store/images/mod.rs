@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `btrfs` | makes an image of a subvolume |
 //! | `posix::copies::clone` | makes one of any other brick, file by file |
+//! | `held` | estimates the space that images take |
 //! | `swap` | replaces a brick's contents with a restored copy |
 
 pub mod btrfs;
+pub mod held;
 pub mod swap;
 
 use crate::brick::store::Space;
@@ -89,10 +91,19 @@ pub fn skip_recovery(path: &Path) -> io::Result<()> {
 
 /// Whether the file system of a brick can share blocks between files.
 pub fn has_reflinks(brick: &Path) -> bool {
+    try_reflink(brick).is_ok()
+}
+
+/// Whether it is certain that it cannot. On a full disk, the test fails for another reason.
+pub fn lacks_reflinks(brick: &Path) -> bool {
+    use rustix::io::Errno;
+    matches!(try_reflink(brick), Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::INVAL | Errno::XDEV))
+}
+
+fn try_reflink(brick: &Path) -> rustix::io::Result<()> {
     let file =
         || fs::open(brick.join(DOT_DIR).join("tmp"), OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC, 0o600.into());
-    let clone = || rustix::fs::ioctl_ficlone(file()?.as_linux()?, file()?.as_linux()?);
-    clone().is_ok()
+    rustix::fs::ioctl_ficlone(file()?.as_linux()?, file()?.as_linux()?)
 }
 
 /// Turns the snapshot of a subvolume into an image: it keeps the files, and gets a log and an identity of its own.

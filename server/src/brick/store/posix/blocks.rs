@@ -1,15 +1,13 @@
 //! Finds out whether a write to a range of a file would take space from its file system.
 
 use super::errno;
-use super::extents::{Extent, FIEMAP_EXTENT_UNWRITTEN, extents, reserved};
+use super::extents::{Extent, FIEMAP_EXTENT_SHARED, FIEMAP_EXTENT_UNWRITTEN, extents, reserved};
 use super::ranges::Disk;
 use crate::brick::store::files::Blocks;
 use crate::brick::store::fs::{self, File};
 use brickfs_common::errno::Errno;
 use rustix::fs::IFlags;
 use std::ops::Range;
-
-const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 
 /// See `DataFile::blocks`.
 pub fn blocks(file: &File, range: Range<u64>) -> Result<Blocks, Errno> {

@@ -23,6 +23,7 @@ const PROBE_BYTES: u64 = 4096;
 
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<[u64; 4]>(b'f', 11);
 pub const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
+pub const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
 /// `struct fsxattr`, which starts with the flags.
 type FsXattr = [u32; 7];
 const FS_IOC_FSGETXATTR: Opcode = opcode::read::<FsXattr>(b'X', 31);
@@ -34,7 +35,7 @@ const SYS_CACHESTAT: libc::c_long = 451;
 #[derive(Clone, Copy, Default)]
 pub struct Extent {
     pub offset: u64,
-    physical: u64,
+    pub physical: u64,
     pub length: u64,
     unused: [u64; 2],
     pub flags: u32,

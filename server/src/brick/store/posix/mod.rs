@@ -35,7 +35,7 @@ mod counting;
 mod descriptors;
 mod dirs;
 pub mod disk_error;
-mod extents;
+pub(super) mod extents;
 mod files;
 mod freeing;
 mod fs_limits;
