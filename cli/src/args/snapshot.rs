@@ -15,17 +15,21 @@ pub enum SnapshotCommand {
         #[arg(long)]
         copy: bool,
     },
-    /// Show the snapshots and the schedule of a volume
+    /// Show the snapshots and the schedule of a volume, or of all volumes
     List {
         /// The volume
-        volume: String,
+        volume: Option<String>,
     },
-    /// Delete a snapshot, or cancel its creation
+    /// Delete snapshots, or cancel the creation of one
     Delete {
         /// The volume
         volume: String,
-        /// The snapshot
-        name: String,
+        /// The snapshots
+        #[arg(value_name = "NAME", required_unless_present = "all")]
+        names: Vec<String>,
+        /// Delete all snapshots of the volume; its schedule goes on
+        #[arg(long, conflicts_with = "names")]
+        all: bool,
     },
     /// Take snapshots regularly, and keep the newest
     #[command(group(ArgGroup::new("count").required(true).multiple(true)))]
@@ -38,7 +42,13 @@ pub enum SnapshotCommand {
         /// How many daily snapshots to keep; 0 stops taking them
         #[arg(long, value_name = "N", group = "count")]
         daily: Option<u16>,
-        /// As for 'create'; it applies until both counts are 0
+        /// How many weekly snapshots to keep; 0 stops taking them
+        #[arg(long, value_name = "N", group = "count")]
+        weekly: Option<u16>,
+        /// How many monthly snapshots to keep; 0 stops taking them
+        #[arg(long, value_name = "N", group = "count")]
+        monthly: Option<u16>,
+        /// As for 'create'; it applies until all counts are 0
         #[arg(long)]
         copy: bool,
     },
@@ -48,6 +58,13 @@ pub enum SnapshotCommand {
         volume: String,
         /// The snapshot
         name: String,
+    },
+    /// Give up the images on a brick that remove-brick has removed
+    DropBrick {
+        /// The volume
+        volume: String,
+        /// The brick, as NODE:/PATH
+        brick: String,
     },
     /// Delete the contents that restores have replaced
     DropPrevious {

@@ -9,6 +9,7 @@ use crate::output::{confirm, print_json, write_out};
 use crate::resize_text::{
     describe_loss, describe_plan, describe_shortage, describe_status, describe_wait, progress_line,
 };
+use crate::snapshot_text::describe_drained;
 use anyhow::bail;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::elastic::Phase;
@@ -79,33 +80,50 @@ pub fn remove_brick(global: &Global, door: &Door, order: &RemoveBrick) -> anyhow
     let ask = |action| {
         target.ask(&AdminCall::VolumeRemoveBrick { name: name.clone(), replica, bricks: bricks.to_vec(), action })
     };
-    let removed = format!(
-        "Removed {} from volume '{name}'.\nThe brick directories stay on disk. Empty them before you use them as bricks again.",
-        bricks.join(" ")
-    );
+    let removed = |status: &ResizeStatus| {
+        let (kept, which) = match describe_drained(&status.drained) {
+            kept if kept.is_empty() => (kept, "Empty them before you use them as bricks again.".to_owned()),
+            kept => (kept, format!("Do not empty one while 'brickctl snapshot list {name}' names it.")),
+        };
+        format!("Removed {} from volume '{name}'.\n{kept}The brick directories stay on disk. {which}", bricks.join(" "))
+    };
     match word {
         RemoveWord::Plan => target.print_plan(),
         RemoveWord::Status => target.status(order.watch),
         RemoveWord::Start => {
-            if let Some(shortage) = describe_shortage(&target.plan()?) {
+            let plan = target.plan()?;
+            if let Some(shortage) = describe_shortage(&plan) {
                 bail!("{shortage}: add bricks or delete files first");
             }
             let text =
                 "Draining has started. Repeat this command with 'status --watch' to follow it, then with 'commit'.";
-            target.report(&ask(RemoveAction::Start)?, text, false)
+            let mut leaving = plan.sets.iter().filter(|set| set.leaving).flat_map(|set| &set.bricks);
+            let note = match leaving.any(|brick| plan.held_space.iter().any(|held| held.brick == *brick)) {
+                true => "\nSnapshots do not move: these bricks keep serving theirs until they expire or are deleted.",
+                false => "",
+            };
+            target.report(&ask(RemoveAction::Start)?, &format!("{text}{note}"), false)
         }
         RemoveWord::Stop => target.report_stop(ask(RemoveAction::Stop)?, "The removal"),
-        RemoveWord::Commit => target.report(&ask(RemoveAction::Commit)?, &removed, false),
+        RemoveWord::Commit => {
+            ask(RemoveAction::Commit).and_then(|status| target.report(&status, &removed(&status), false))
+        }
         RemoveWord::Force => {
             let loss = target.loss()?;
             if global.output == Format::Text {
                 write_out(&describe_loss(&loss))?;
             }
-            confirm(global, &format!("Every file on {} will be lost to volume '{name}'. Go on?", bricks.join(" ")))?;
+            confirm(
+                global,
+                &format!(
+                    "Every file on {} will be lost to volume '{name}', and so will any snapshot that needs a dead set. Go on?",
+                    bricks.join(" ")
+                ),
+            )?;
             let status = target.wait(ask(RemoveAction::Force)?, STEP_PATIENCE, has_ended);
             match global.output {
                 Format::Json => print_json(&Forced { status: &status, loss: &loss, lost_list_complete: false }),
-                Format::Text => target.report(&status, &removed, !has_ended(&status)),
+                Format::Text => target.report(&status, &removed(&status), !has_ended(&status)),
             }
         }
     }

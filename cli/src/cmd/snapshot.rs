@@ -2,7 +2,10 @@
 
 use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, SnapshotCommand};
+use crate::cmd::all_volumes;
+use crate::door::Door;
 use crate::output::{confirm, confirm_on_terminal, print_done, print_json, table, write_out};
+use crate::snapshot_text::describe_drained;
 use crate::{Outcome, clock, playground, progress};
 use anyhow::{bail, ensure};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
@@ -13,10 +16,7 @@ use std::io::IsTerminal as _;
 /// Runs a subcommand.
 pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome> {
     let door = playground::door_of(global)?;
-    let ask = |volume: &String, order| match call(&door, &AdminCall::Snapshot { volume: volume.clone(), order })? {
-        AdminResult::Snapshots(report) => Ok(*report),
-        other => Err(unexpected(&other)),
-    };
+    let ask = |volume: &String, order| send(&door, volume, order);
     let finish = |volume: &String, name: &String, order| {
         let has_ended =
             |report: &SnapshotReport| report.creating.iter().chain(&report.restoring).all(|it| it.name != *name);
@@ -39,19 +39,15 @@ pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome
                 }
             }
         }
-        SnapshotCommand::List { volume } => show(global, volume, &ask(volume, SnapshotOrder::List {})?)?,
-        SnapshotCommand::Delete { volume, name } => {
-            confirm_on_terminal(global, &format!("Deleting snapshot '{}' cannot be undone. Continue?", shorten(name)))?;
-            ask(volume, SnapshotOrder::Delete { name: name.clone() })?;
-            print_done(global, &format!("Snapshot '{name}' is deleted. The bricks free its space in the background."))?;
+        SnapshotCommand::List { volume } => list(global, &door, volume.as_deref())?,
+        SnapshotCommand::Delete { volume, all: true, .. } => delete_all(global, &door, volume)?,
+        SnapshotCommand::Delete { volume, names, .. } => {
+            delete(global, &door, volume, names.clone(), confirm_on_terminal)?
         }
-        SnapshotCommand::Schedule { volume, hourly, daily, copy } => {
-            show(
-                global,
-                volume,
-                &ask(volume, SnapshotOrder::Schedule { hourly: *hourly, daily: *daily, copy: *copy })?,
-            )?;
+        &SnapshotCommand::Schedule { ref volume, hourly, daily, weekly, monthly, copy } => {
+            show(global, volume, &ask(volume, SnapshotOrder::Schedule { hourly, daily, weekly, monthly, copy })?)?;
         }
+        SnapshotCommand::DropBrick { volume, brick } => drop_brick(global, &door, volume, brick)?,
         SnapshotCommand::Restore { volume, name } => {
             let (shown, snapshot) = (shorten(volume), shorten(name));
             confirm(global, &format!("Volume '{shown}' will lose all changes since snapshot '{snapshot}'. Continue?"))?;
@@ -77,6 +73,82 @@ pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome
     Ok(Outcome::Fine)
 }
 
+fn send(door: &Door, volume: &str, order: SnapshotOrder) -> anyhow::Result<SnapshotReport> {
+    match call(door, &AdminCall::Snapshot { volume: volume.to_owned(), order })? {
+        AdminResult::Snapshots(report) => Ok(*report),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// One volume in the JSON of all volumes.
+#[derive(serde::Serialize)]
+struct Listed {
+    volume: String,
+    #[serde(flatten)]
+    report: SnapshotReport,
+}
+
+fn list(global: &Global, door: &Door, volume: Option<&str>) -> anyhow::Result<()> {
+    let Some(volumes) = all_volumes::meant_by(door, volume)? else {
+        let volume = volume.unwrap_or_default();
+        return show(global, volume, &send(door, volume, SnapshotOrder::List {})?);
+    };
+    let mut all = Vec::new();
+    for volume in volumes {
+        all.push(Listed { report: send(door, &volume.name, SnapshotOrder::List {})?, volume: volume.name });
+    }
+    let section = |Listed { volume, report }: &Listed| match report.snapshots.is_empty() {
+        true => describe(volume, report),
+        false => format!("Volume '{volume}':\n{}", describe(volume, report)),
+    };
+    match global.output {
+        Format::Json => print_json(&all),
+        Format::Text if all.is_empty() => write_out("There are no volumes.\n"),
+        Format::Text => write_out(&all.iter().map(section).collect::<Vec<_>>().join("\n")),
+    }
+}
+
+/// Deletes them by name, so that a snapshot that is taken during the question stays.
+fn delete_all(global: &Global, door: &Door, volume: &str) -> anyhow::Result<()> {
+    let SnapshotReport { snapshots, creating, .. } = send(door, volume, SnapshotOrder::List {})?;
+    let names = snapshots.into_iter().map(|row| row.name).chain(creating.map(|work| work.name));
+    delete(global, door, volume, names.collect(), confirm)
+}
+
+fn delete(
+    global: &Global,
+    door: &Door,
+    volume: &str,
+    mut names: Vec<String>,
+    ask_first: fn(&Global, &str) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    names.sort_unstable();
+    names.dedup();
+    let (what, done, order) = match &names[..] {
+        [] => return print_done(global, &format!("Volume '{volume}' has no snapshots.")),
+        [name] => (
+            format!("snapshot '{}'", shorten(name)),
+            format!("Snapshot '{name}' is deleted. The bricks free its space in the background."),
+            SnapshotOrder::Delete { name: name.clone() },
+        ),
+        _ => (
+            format!("{} snapshots of volume '{}'", names.len(), shorten(volume)),
+            format!("{} snapshots are deleted. The bricks free their space in the background.", names.len()),
+            SnapshotOrder::DeleteMany { names },
+        ),
+    };
+    ask_first(global, &format!("Deleting {what} cannot be undone. Continue?"))?;
+    send(door, volume, order)?;
+    print_done(global, &done)
+}
+
+fn drop_brick(global: &Global, door: &Door, volume: &str, brick: &str) -> anyhow::Result<()> {
+    let effect = "can no longer be restored, and can be mounted only if another brick of its set has them";
+    confirm(global, &format!("The snapshots on {} {effect}. Continue?", shorten(brick)))?;
+    send(door, volume, SnapshotOrder::DropBrick { brick: brick.to_owned() })?;
+    print_done(global, &format!("Volume '{volume}' no longer uses {brick}. Its directory stays on disk."))
+}
+
 fn progress_line(report: &SnapshotReport) -> String {
     match (&report.creating, &report.restoring, &report.failure) {
         (Some(work), ..) => format!("{} taking '{}'", progress::bar(work.percent.into()), work.name),
@@ -90,9 +162,13 @@ fn progress_line(report: &SnapshotReport) -> String {
 }
 
 fn show(global: &Global, volume: &str, report: &SnapshotReport) -> anyhow::Result<()> {
-    if global.output == Format::Json {
-        return print_json(report);
+    match global.output {
+        Format::Json => print_json(report),
+        Format::Text => write_out(&describe(volume, report)),
     }
+}
+
+fn describe(volume: &str, report: &SnapshotReport) -> String {
     let row = |row: &SnapshotRow| {
         let (series, mounted) = (row.series.map_or("-", |it| it.name()), if row.mounted { "yes" } else { "no" });
         vec![
@@ -112,7 +188,10 @@ fn show(global: &Global, volume: &str, report: &SnapshotReport) -> anyhow::Resul
         report.schedule.series().map(|(series, count)| format!("{count} {}", series.name())).collect();
     if !kept.is_empty() {
         let copies = if report.schedule.copy { ", which may be full copies" } else { "" };
-        text += &format!("The schedule keeps {} snapshots{copies}.\n", kept.join(" and "));
+        text += &format!(
+            "The schedule keeps {} snapshots{copies}.\n",
+            kept.join(" and ").replacen(" and ", ", ", kept.len().saturating_sub(2))
+        );
     }
     if report.creating.is_some() || report.restoring.is_some() {
         text += &format!("{}\n", progress_line(report));
@@ -130,5 +209,5 @@ fn show(global: &Global, volume: &str, report: &SnapshotReport) -> anyhow::Resul
             "The bricks keep the contents from before a restore: see 'brickctl snapshot drop-previous {volume}'.\n"
         );
     }
-    write_out(&text)
+    text + &describe_drained(&report.drained)
 }
