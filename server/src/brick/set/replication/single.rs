@@ -83,7 +83,7 @@ pub(super) fn fsync<S: Shard>(shard: &S, state: &mut S::State, fsync: Fsync, nee
         // A name above the file may be among what its disk has lost.
         engine.check_disk_or(Errno::EIO)?;
         let device = engine.store.device();
-        let is_covered = device == own_device && (commits_all || engine.id == home);
+        let is_covered = device == own_device && commits_all;
         if !is_covered || flushes.contains_key(&device) {
             DeviceFlush::add(&mut flushes, engine);
         }
