@@ -14,6 +14,10 @@ use std::{fs, io};
 /// How long the file systems may take to answer, all together.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Listed among the mount options of a directory on btrfs that is not the root of a subvolume.
+pub const NO_SUBVOLUME: &str = "x-brickfs.no-subvolume";
+const SUBVOLUME_INODE: u64 = 256;
+
 /// Directories whose inspection has timed out and is still blocked. They get no further threads.
 static BLOCKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
@@ -95,13 +99,17 @@ fn inspect(path: &Path) -> io::Result<DirectoryFacts> {
     let path = fs::canonicalize(path)?;
     let space = rustix::fs::statvfs(&path)?;
     let table = fs::read("/proc/self/mounts").unwrap_or_default();
+    let mut mount = find_mount(&String::from_utf8_lossy(&table), &path).unwrap_or_default();
+    if mount.fs_type == "btrfs" && rustix::fs::stat(&path)?.st_ino != SUBVOLUME_INODE {
+        mount.options.push(NO_SUBVOLUME.to_owned());
+    }
     Ok(DirectoryFacts {
         is_brick: path.join(".brickfs/format").try_exists()?,
         total_bytes: space.f_blocks.saturating_mul(space.f_frsize),
         free_bytes: space.f_bavail.saturating_mul(space.f_frsize),
         total_inodes: space.f_files,
         free_inodes: space.f_favail,
-        ..find_mount(&String::from_utf8_lossy(&table), &path).unwrap_or_default()
+        ..mount
     })
 }
 

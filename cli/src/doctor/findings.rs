@@ -15,6 +15,7 @@ pub enum Check {
     Certificates,
     Versions,
     Bricks,
+    FileSystems,
     StateDisk,
     Kernel,
     Mounts,
@@ -31,6 +32,7 @@ impl From<Check> for &'static str {
             Check::Certificates => "certificates",
             Check::Versions => "versions",
             Check::Bricks => "bricks",
+            Check::FileSystems => "file-systems",
             Check::StateDisk => "state-disk",
             Check::Kernel => "kernel",
             Check::Mounts => "mounts",
@@ -137,10 +139,12 @@ impl Findings {
 }
 
 impl Report {
-    /// Two lines for each problem or warning, and one line for all that passed a check.
+    /// Two lines for each problem or warning, and one line for all that passed a check or for each type of file system.
     pub fn describe(&self) -> String {
         let mut text = String::new();
-        let is_grouped = |a: &Finding, b: &Finding| a.check == b.check && (a.level, b.level) == (Level::Ok, Level::Ok);
+        let is_grouped = |a: &Finding, b: &Finding| {
+            a.check == b.check && a.check != Check::FileSystems && (a.level, b.level) == (Level::Ok, Level::Ok)
+        };
         for group in self.findings.chunk_by(is_grouped) {
             let Finding { check, level, subject, message, fix } = &group[0];
             let level = match level {

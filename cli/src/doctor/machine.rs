@@ -2,7 +2,7 @@
 
 use super::findings::{About, Check, Findings};
 use crate::output::size;
-use brickfs_client::host_facts::is_older;
+use brickfs_client::host_facts::{NO_SUBVOLUME, is_older};
 use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
 
 /// Below this, `brickd` is about to use up its reserve.
@@ -20,6 +20,9 @@ pub fn check(findings: &mut Findings, node: &str, facts: &HostFacts) {
     for brick in &facts.bricks {
         let mut about = findings.about(Check::Bricks, format!("{node}:{}", brick.directory.path));
         check_brick(&mut about, brick, &facts.state);
+        if let Some(advice) = advice_on(&brick.directory.fs_type) {
+            findings.about(Check::FileSystems, &brick.directory.fs_type).ok(advice);
+        }
     }
     if facts.is_renewal_overdue {
         findings.about(Check::Certificates, node).warning(
@@ -83,11 +86,41 @@ fn check_brick(about: &mut About<'_>, brick: &BrickFacts, state: &DirectoryFacts
     } else if disk.mount_point == state.mount_point && !disk.mount_point.is_empty() {
         about.warning("it shares its file system with the state directory, which must never fill up", own_disk);
     }
-    if !matches!(disk.fs_type.as_str(), "xfs" | "ext4" | "tmpfs" | "ramfs" | "") {
-        about.warning(format!("BrickFS is not tested on {}", disk.fs_type), "use XFS or ext4 for bricks");
+    match disk.fs_type.as_str() {
+        "xfs" | "ext4" | "tmpfs" | "ramfs" | "" => {}
+        "btrfs" => check_btrfs(about, disk),
+        other => about.warning(
+            format!("BrickFS is not tested on {other}"),
+            "use XFS, btrfs or ext4 for bricks; see 'Disks' in docs/install.md",
+        ),
     }
     check_file_system(about, disk);
     about.ok(format!("{}, {space}", disk.fs_type));
+}
+
+/// What a supported file system is good for.
+fn advice_on(fs_type: &str) -> Option<&'static str> {
+    match fs_type {
+        "xfs" => Some("fsync is fast, but a snapshot clones every file; on btrfs it is instant"),
+        "btrfs" => Some("snapshots are instant, but fsync and recovery from a power loss are slower than on XFS"),
+        "ext4" => Some("fsync is fast, but a snapshot is a full copy; on XFS and btrfs it shares the data"),
+        _ => None,
+    }
+}
+
+fn check_btrfs(about: &mut About<'_>, disk: &DirectoryFacts) {
+    let has = |name: &str| disk.options.iter().any(|option| option == name);
+    if has(NO_SUBVOLUME) {
+        about.warning(
+            "it is not a btrfs subvolume, so a snapshot clones every file",
+            "for instant snapshots, use replace-brick with a path that does not exist yet",
+        );
+    }
+    if has("autodefrag") {
+        let message =
+            format!("{} is mounted with autodefrag, which copies data that snapshots share", disk.mount_point);
+        about.warning(message, "mount it without that option");
+    }
 }
 
 /// What applies to bricks and to the state directory alike.
