@@ -4,6 +4,7 @@ use crate::at::At as _;
 use crate::run::run;
 use rustix::mount::UnmountFlags;
 use std::fs::{self, File};
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -77,6 +78,33 @@ impl LoopFs {
     pub fn mount_again(&self) -> anyhow::Result<()> {
         rustix::mount::unmount(&self.point, UnmountFlags::NOFOLLOW).at(&self.point)?;
         self.mount()
+    }
+
+    /// Unmounts it, and frees its device and its image. Fails while a process uses it.
+    pub fn remove(&self) -> anyhow::Result<()> {
+        rustix::mount::unmount(&self.point, UnmountFlags::NOFOLLOW).at(&self.point)?;
+        run(Command::new("losetup").args(["-d", &self.device]).env("PATH", sbin_path()))?.ok()?;
+        fs::remove_file(self.point.with_extension("img")).at(&self.point)
+    }
+
+    /// Makes everything durable. Only then does btrfs show the space that was freed.
+    pub fn sync(&self) -> anyhow::Result<()> {
+        rustix::fs::syncfs(File::open(&self.point).at(&self.point)?).at(&self.point)
+    }
+
+    /// Takes every free block, as another program would. Returns the file that holds them.
+    pub fn fill(&self) -> anyhow::Result<PathBuf> {
+        let path = self.point.join("filler");
+        let mut file = File::options().create(true).append(true).open(&path).at(&path)?;
+        let flags = rustix::fs::FallocateFlags::empty();
+        while rustix::fs::fallocate(&file, flags, file.metadata()?.len(), 4 << 20).is_ok() {}
+        for bytes in [64 << 10, 4 << 10] {
+            let block = vec![1; bytes];
+            let error = std::iter::repeat_with(|| file.write_all(&block)).find_map(Result::err);
+            anyhow::ensure!(error.as_ref().is_some_and(|it| it.kind() == ErrorKind::StorageFull), "{error:?}");
+            self.sync()?;
+        }
+        Ok(path)
     }
 
     /// An ext4 finds itself damaged: from now on it refuses every change, and is read on.

@@ -2,6 +2,7 @@
 
 mod attributes;
 mod backups;
+mod btrfs;
 mod census;
 mod commands;
 mod conformance;

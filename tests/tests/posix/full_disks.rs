@@ -7,7 +7,7 @@ use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mount::Mount;
-use brickfs_tests::needs::LOOP_MOUNT;
+use brickfs_tests::needs::{BTRFS, LOOP_MOUNT};
 use brickfs_tests::nodes::Nodes;
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -70,6 +70,7 @@ fn remove_open_files(case: &Case, kind: Kind, mib: u64) -> anyhow::Result<()> {
     before.iter().try_for_each(|path| fs::remove_file(path).at(path))?;
     let spare = File::options().write(true).open(&filler).at(&filler)?;
     spare.set_len(most - (16 << 20)).at(&filler)?;
+    disk.sync()?;
     eventually("the ballast is allocated again", SEEN_WITHIN, has_ballast)?;
     cluster.stop_brickd()?;
     fill(&filler)?;
@@ -88,4 +89,9 @@ fn open_files_are_removed_from_an_ext4_without_a_free_block() {
 #[test]
 fn open_files_are_removed_from_an_xfs_without_a_free_block() {
     case(LOOP_MOUNT, |case| remove_open_files(case, Kind::Xfs, 320));
+}
+
+#[test]
+fn open_files_are_removed_from_a_btrfs_without_a_free_block() {
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| remove_open_files(case, Kind::Btrfs, 320));
 }
