@@ -10,6 +10,7 @@ PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
 # mount(8) looks for brickfs in these directories only.
 MOUNT_PATH := /usr/sbin /usr/bin /sbin /bin
 SOAK_ROUNDS ?= 10
+LIFETIME_SECONDS ?= 7200
 SIM_SEEDS ?= 10000
 
 # A directory with programs that 'make install' and 'make deb' take instead of building the release.
@@ -52,7 +53,7 @@ NOT_TESTED := --exclude brickfs-benches
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps downloads tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak upgrade-test deb install uninstall clean
+.PHONY: help run-deps deps downloads tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak lifetime upgrade-test deb install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -69,6 +70,7 @@ help:
 	@echo "make fix       apply formatting and clippy's suggestions"
 	@echo "make bench     run the speed_ tests on the release build, then the microbenchmarks (as root)"
 	@echo "make soak      run the tests at full length SOAK_ROUNDS (10) times, then the fuzzers; with AREA or TEST, only those tests"
+	@echo "make lifetime  run the lifetime test for LIFETIME_SECONDS (7,200) with a random seed (as root)"
 	@echo "make upgrade-test  build the previous release from git history and upgrade a cluster from it (as root)"
 	@echo "make sim       SIM_SEEDS (10,000) simulated histories of a whole volume, as many of one set, and the scripts at full length"
 	@echo "make fuzz      run each fuzzer for FUZZ_SECONDS (600)"
@@ -270,6 +272,9 @@ soak: root deps tools
 	  SOAK=1 tests/run.sh --profile soak || exit 1; \
 	done
 	$(if $(AREA)$(TEST),,$(MAKE) fuzz)
+
+lifetime: root deps tools
+	@SOAK=1 LIFETIME_SECONDS=$(LIFETIME_SECONDS) AREA=elastic TEST=random_operator_events tests/run.sh --no-capture
 
 # The example is built too, which shows that it uses only that release's API. Its list of types needs 0.3.0.
 $(PREVIOUS_DIR)/bin:

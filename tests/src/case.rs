@@ -30,6 +30,16 @@ pub struct Case {
 
 /// Runs a test; it fails if the machine lacks one of `needs`. Its name is that of the test function.
 pub fn case<F: FnOnce(&Case) -> anyhow::Result<()>>(needs: &[Need], body: F) {
+    long_case(needs, None, Duration::ZERO, body);
+}
+
+/// The same for a test that needs `more_time`, and may have a fixed seed. `BRICKFS_SEED` overrides that.
+pub fn long_case<F: FnOnce(&Case) -> anyhow::Result<()>>(
+    needs: &[Need],
+    seed: Option<u64>,
+    more_time: Duration,
+    body: F,
+) {
     let name = name_of(&body);
     if let Some(file) = survey_file() {
         return survey(needs, &file).unwrap_or_else(|error| panic!("{name}: cannot report to the survey: {error:#}"));
@@ -37,12 +47,13 @@ pub fn case<F: FnOnce(&Case) -> anyhow::Result<()>>(needs: &[Need], body: F) {
     if let Some(why) = needs.iter().find_map(Need::what_lacks) {
         panic!("{name} cannot run on this machine: {why} ('make deps' installs missing programs)");
     }
-    let seed = std::env::var("BRICKFS_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random);
+    let seed =
+        std::env::var("BRICKFS_SEED").ok().and_then(|seed| seed.parse().ok()).or(seed).unwrap_or_else(rand::random);
     let case = Case { name, seed, scratches: Arc::default() };
     let (end_of_case, case_ended) = mpsc::channel::<()>();
     let watchdog = {
         let (name, scratches) = (case.name.clone(), case.scratches.clone());
-        let patience = if crate::needs::is_soak() { PATIENCE_SOAK } else { PATIENCE };
+        let patience = more_time + if crate::needs::is_soak() { PATIENCE_SOAK } else { PATIENCE };
         std::thread::spawn(move || {
             if case_ended.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
                 say(&format!("HANGS {name}: its processes are ended after {} s", patience.as_secs()));
@@ -82,6 +93,11 @@ impl Case {
     /// The test's name.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// The seed of its random numbers.
+    pub fn seed(&self) -> u64 {
+        self.seed
     }
 
     /// A new directory in memory.

@@ -67,6 +67,11 @@ impl LoopFs {
         &self.point
     }
 
+    /// Which file system it is.
+    pub fn kind(&self) -> Kind {
+        self.kind
+    }
+
     /// The power goes: nothing more reaches the device, and everything on it fails from now on.
     pub fn lose_power(&self) -> anyhow::Result<()> {
         let mut xfs_io = Command::new("xfs_io");

@@ -11,6 +11,7 @@ mod differing_replicas;
 mod difficult_files;
 mod file_handles;
 mod inodes;
+mod lifetime;
 mod long_comparisons;
 mod many_bricks;
 mod open_files;
