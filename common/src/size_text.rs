@@ -12,11 +12,11 @@ pub fn size(bytes: u64) -> String {
     format!("{value:.1} EiB")
 }
 
-/// Reads a size such as `500MiB`, `1.5G` or `4096`. All units are powers of 1024, as in GlusterFS.
+/// Reads a size such as `500MiB`, `10Gi`, `1.5G` or `4096`. All units are powers of 1024, as in GlusterFS.
 pub fn parse_size(text: &str) -> Option<u64> {
     let lower = text.trim().to_ascii_lowercase();
     let (number, unit) = lower.split_at(lower.find(char::is_alphabetic).unwrap_or(lower.len()));
-    let is_unit = |prefix: &&str| unit.strip_prefix(*prefix).is_some_and(|rest| matches!(rest, "" | "b" | "ib"));
+    let is_unit = |prefix: &&str| unit.strip_prefix(*prefix).is_some_and(|rest| matches!(rest, "" | "b" | "i" | "ib"));
     let power =
         if matches!(unit, "" | "b" | "bytes") { 0 } else { 1 + ["k", "m", "g", "t", "p"].iter().position(is_unit)? };
     let bytes = number.trim().parse::<f64>().ok()? * 1024f64.powi(power as i32);

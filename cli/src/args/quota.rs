@@ -24,7 +24,7 @@ pub enum QuotaCommand {
         /// Most file data, such as 10GiB, or 'none'
         #[arg(long, value_name = "SIZE", group = "limit", value_parser = parse_bytes, allow_hyphen_values = true)]
         bytes: Option<u64>,
-        /// Most files and directories, or 'none'
+        /// Most files and directories, such as 5000 or 100k, or 'none'
         #[arg(long, value_name = "N", group = "limit", value_parser = parse_inodes, allow_hyphen_values = true)]
         inodes: Option<u64>,
     },
@@ -53,5 +53,24 @@ fn parse_bytes(text: &str) -> Result<u64, &'static str> {
 }
 
 fn parse_inodes(text: &str) -> Result<u64, &'static str> {
-    parse_limit(text, text.parse().ok()).ok_or("give a whole number above 0, or 'none'")
+    parse_limit(text, parse_count(text)).ok_or("give a whole number above 0, such as 5000, 100k or 1.5M, or 'none'")
+}
+
+/// `k`, `M` and `G` are powers of 1000, and `Ki`, `Mi` and `Gi` powers of 1024.
+fn parse_count(text: &str) -> Option<u64> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let factor: u64 = match unit.to_ascii_lowercase().as_str() {
+        "" => return number.parse().ok(),
+        "k" => 1_000,
+        "m" => 1_000_000,
+        "g" => 1_000_000_000,
+        "ki" => 1 << 10,
+        "mi" => 1 << 20,
+        "gi" => 1 << 30,
+        _ => return None,
+    };
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let scaled = format!("{whole}{fraction}").parse::<u64>().ok()?.checked_mul(factor)?;
+    let divisor = 10u64.checked_pow(fraction.len().try_into().ok()?)?;
+    scaled.is_multiple_of(divisor).then_some(scaled / divisor)
 }
