@@ -20,6 +20,9 @@ pub trait BrickCondition {
     fn repair_count(&self) -> u64;
     /// Reserves the emergency space again after it was released on a full disk.
     fn refill_ballast(&mut self);
+    /// Makes the file system give back what it has allocated ahead of writes, if that is due with so many bytes above
+    /// the reserve. Returns whether the free space has to be read again.
+    fn reclaim_space(&self, spare_bytes: u64) -> bool;
     /// Allows the formats of cluster version 7. Call it regularly once the cluster has that version.
     fn finish_upgrade(&mut self) {}
     /// Whether `finish_upgrade` has marked the brick, so that no older release opens it.

@@ -192,7 +192,7 @@ fn figures(set: &SetEngine) -> Result<Figures, Stop> {
 }
 
 fn measure(set: &SetEngine) -> Result<Figures, Stop> {
-    let space = set.store.space()?;
+    let space = disks::measure(set)?;
     let free = space.free(set.admission.reserve_percent, false);
     let inodes_left = free.inodes.saturating_sub(free.reserve_inodes);
     let figures = Figures { at: Instant::now(), written: 0, inodes_left, space };

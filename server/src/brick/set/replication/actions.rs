@@ -152,7 +152,7 @@ pub fn note_at_mark(engine: &mut SetEngine, note: Note) -> Result<(), Errno> {
 fn apply(engine: &mut SetEngine, from: (Stream, BrickId), ordered: &Ordered, is_dropped: bool) -> Option<Effect> {
     let received = engine.receive(ordered, is_dropped);
     let outcome = received.as_ref().map_or_else(|error| MemberOutcome::Refused(*error), |_| MemberOutcome::Done);
-    let free = engine.store.space().map_or(FreeSpace::UNKNOWN, |space| disks::free_space(engine, &space));
+    let free = disks::measure(engine).map_or(FreeSpace::UNKNOWN, |space| disks::free_space(engine, &space));
     let replica = engine.replica_mut()?;
     replica.note_recent(ordered);
     replica.member.applied(from, ordered, is_dropped, outcome, free);

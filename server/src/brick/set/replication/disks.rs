@@ -5,6 +5,7 @@ use crate::brick::set::admission::space::reserve_percent;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::Space;
 use crate::brick::store::files::Blocks;
+use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, NodeId};
 use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
 use brickfs_common::replicate::space::{DiskReport, FreeSpace, FsLimits, Growth};
@@ -48,6 +49,21 @@ pub fn has_least_reserve(engine: &SetEngine) -> bool {
 /// The free space of the brick, with its reserve.
 pub fn free_space(engine: &SetEngine, space: &Space) -> FreeSpace {
     space.free(reserve_percent(engine), has_least_reserve(engine))
+}
+
+/// The space of the brick. Blocks that its file system has allocated ahead of writes do not make it look full.
+pub fn measure(engine: &SetEngine) -> Result<Space, Errno> {
+    let reclaims = |space: &Space| {
+        let free = free_space(engine, space);
+        engine.store.reclaim_space(free.bytes.saturating_sub(free.reserve_bytes))
+    };
+    let mut space = engine.store.space()?;
+    if reclaims(&space) {
+        space = engine.store.space()?;
+        // The next reclaim depends on what this one has freed.
+        reclaims(&space);
+    }
+    Ok(space)
 }
 
 /// The last reports of the other replicas, each with its node.
@@ -101,7 +117,7 @@ pub fn watch(engine: &mut SetEngine) {
         return;
     }
     engine.store.refill_ballast();
-    let Ok(space) = engine.store.space() else { return };
+    let Ok(space) = measure(engine) else { return };
     let (report, is_full) =
         (report_of(engine, &space), space.is_full(reserve_percent(engine), has_least_reserve(engine)));
     let watch = &mut engine.replication.disk_watch;

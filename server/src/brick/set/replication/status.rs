@@ -9,7 +9,7 @@ use brickfs_common::membership::set::Standing;
 
 /// Fills in the status of a brick.
 pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
-    let (space, replica) = (engine.store.space().unwrap_or_default(), engine.replica());
+    let (space, replica) = (disks::measure(engine).unwrap_or_default(), engine.replica());
     let older = replica.and_then(Replica::describe_older);
     let primary = replica.and_then(|replica| replica.member.primary());
     let mut status = BrickStatus {

@@ -35,6 +35,10 @@ impl BrickCondition for PosixStore {
         self.ballast.refill();
     }
 
+    fn reclaim_space(&self, spare_bytes: u64) -> bool {
+        self.speculation.as_ref().is_some_and(|it| it.reclaim(spare_bytes))
+    }
+
     fn finish_upgrade(&mut self) {
         self.upgrade.finish(&self.path, note_cluster_7);
         self.claims.allow_packs();

@@ -24,11 +24,21 @@ const PROBE_BYTES: u64 = 4096;
 const FS_IOC_FIEMAP: Opcode = opcode::read_write::<[u64; 4]>(b'f', 11);
 pub const FIEMAP_EXTENT_UNWRITTEN: u32 = 0x800;
 pub const FIEMAP_EXTENT_SHARED: u32 = 0x2000;
-/// `struct fsxattr`, which starts with the flags.
-type FsXattr = [u32; 7];
 const FS_IOC_FSGETXATTR: Opcode = opcode::read::<FsXattr>(b'X', 31);
 const FS_XFLAG_PREALLOC: u32 = 2;
 const SYS_CACHESTAT: libc::c_long = 451;
+
+/// `struct fsxattr`.
+#[repr(C)]
+#[derive(Clone, Copy, Default)]
+pub struct FsXattr {
+    pub flags: u32,
+    pub extsize: u32,
+    extents: u32,
+    project: u32,
+    pub cowextsize: u32,
+    padding: [u32; 2],
+}
 
 /// `struct fiemap_extent`.
 #[repr(C)]
@@ -104,17 +114,23 @@ pub fn reserved(file: &File, range: Range<u64>) -> Result<Reserved, Errno> {
     let fs = fs::fstatfs(file).map_err(errno)?;
     match fs.f_type {
         libc::TMPFS_MAGIC => add_pages_in_holes(file, range, fs.f_bsize as u64, &mut found)?,
-        // XFS also allocates ahead of appends, and takes that back later unless the file has this flag.
-        libc::XFS_SUPER_MAGIC if xfs_flags(file)? & FS_XFLAG_PREALLOC == 0 => {}
+        _ if !may_have_reserved(file)? => {}
         _ => add_unwritten(file, range, &mut found)?,
     }
     Ok(found)
 }
 
-fn xfs_flags(file: &File) -> Result<u32, Errno> {
-    let Ok(file) = file.as_linux() else { return Ok(0) };
+/// Whether unwritten extents may come from fallocate(2). XFS also allocates them ahead of writes.
+pub fn may_have_reserved(file: &File) -> Result<bool, Errno> {
+    Ok(fs::fstatfs(file).map_err(errno)?.f_type != libc::XFS_SUPER_MAGIC
+        || fs_xattr(file)?.flags & FS_XFLAG_PREALLOC != 0)
+}
+
+/// The flags and allocation hints of a file on XFS.
+pub fn fs_xattr(file: &File) -> Result<FsXattr, Errno> {
+    let Ok(file) = file.as_linux() else { return Ok(FsXattr::default()) };
     // SAFETY: the call fills one `struct fsxattr`.
-    Ok(unsafe { ioctl(file, Getter::<FS_IOC_FSGETXATTR, FsXattr>::new()) }.map_err(errno)?[0])
+    unsafe { ioctl(file, Getter::<FS_IOC_FSGETXATTR, FsXattr>::new()) }.map_err(errno)
 }
 
 /// Appends a range. Once `found` is full, it ends there and ignores further ranges.

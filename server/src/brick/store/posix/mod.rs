@@ -49,6 +49,7 @@ mod ranges;
 pub(in crate::brick) mod records;
 mod redo;
 mod seen;
+mod speculation;
 mod syncing;
 mod times;
 mod tracked;
@@ -128,6 +129,7 @@ pub struct PosixStore {
     keeps_relatime: bool,
     disk: Disk,
     allocator: Allocator,
+    speculation: Option<Arc<speculation::Speculation>>,
     /// What was found damaged, newest last.
     pub damage: Vec<String>,
     /// What is found damaged is no news: the last effect of the log is done again, or a compare asks what is there.
@@ -239,6 +241,7 @@ impl PosixStore {
             disk,
             syncing: syncing::Syncing::of(&root, device, disk_error)?,
             allocator: Allocator::new(disk),
+            speculation: speculation::Speculation::of(&root),
             damage: Vec::new(),
             is_redoing: false,
             repairs: 0,

@@ -1,5 +1,6 @@
 //! An open file whose reads are verified and whose changes enter the change feed. All file data changes through it.
 
+use super::speculation::Speculation;
 use super::{Disk, PosixStore, errno, ranges};
 use crate::brick::store::WritableFile;
 use crate::brick::store::checksums::Checksums;
@@ -20,10 +21,16 @@ pub(super) struct TrackedFile {
     gfid: Gfid,
     file: Arc<File>,
     checksums: Checksums,
+    speculation: Option<Arc<Speculation>>,
 }
 
 pub(super) fn open(store: &mut PosixStore, gfid: &Gfid) -> Result<TrackedFile, Errno> {
-    Ok(TrackedFile { gfid: *gfid, file: store.file(gfid)?, checksums: store.checksums.clone() })
+    Ok(TrackedFile {
+        gfid: *gfid,
+        file: store.file(gfid)?,
+        checksums: store.checksums.clone(),
+        speculation: store.speculation.clone(),
+    })
 }
 
 /// fallocate(2).
@@ -47,13 +54,21 @@ pub(super) fn correct_stat(checksums: &Checksums, gfid: &Gfid, stat: &mut fs::St
 impl TrackedFile {
     /// Runs `perform`, which makes this edit.
     pub fn edit<E: From<Errno>>(&self, edit: Edit<'_>, perform: impl FnOnce(&File) -> Result<(), E>) -> Result<(), E> {
-        self.checksums.edit(&self.gfid, &self.file, edit, || perform(&self.file))
+        self.checksums.edit(&self.gfid, &self.file, edit, || {
+            self.prepare(edit);
+            perform(&self.file)
+        })
+    }
+
+    fn prepare(&self, edit: Edit<'_>) {
+        self.speculation.iter().for_each(|it| it.prepare(&self.file, edit));
     }
 
     /// Copies up to `length` bytes to the offset `to`, and returns how many. The source is read to verify it, but the file
     /// system makes the copy, so that it can share the blocks.
     pub fn copy_from(&self, (source, from): (&TrackedFile, u64), to: u64, length: u64) -> Result<u64, Errno> {
         let copy = |length| ranges::copy_range((&source.file, from), (&self.file, to), length);
+        self.prepare(Edit::Write(to, &[]));
         if let Some(copied) = self.checksums.if_off(|| copy(length)) {
             return copied;
         }
