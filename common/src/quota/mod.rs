@@ -72,7 +72,7 @@ impl Sub for Usage {
 /// The usage of each project.
 pub type Totals = BTreeMap<Project, Usage>;
 
-/// What a file of this size and allocation counts. The allocation alone would include what XFS reserves in advance.
+/// An estimate of what a file of this size and allocation counts, until its blocks have been mapped.
 pub fn charge(size: u64, allocated_bytes: u64) -> u64 {
     allocated_bytes.min(size.next_multiple_of(BLOCK_BYTES))
 }

@@ -1,24 +1,25 @@
 //! A brick's usage by project. It is derived from the brick alone, and never replicated.
 //!
 //! Before an object changes, the store notes what the object counts. Later it measures the object again and adds the
-//! difference. A dense file counts its rounded size, which only BrickFS changes. A sparse file counts its blocks, which
-//! the file system may change by itself, so its last figure is remembered. Hence the totals cannot drift.
+//! difference. A dense file counts its rounded size. A sparse file counts its `Footprint`, which is costly to find and
+//! therefore remembered. A large file that is new to the ledger counts an estimate until a job has mapped it.
 //!
 //! After a crash, a *recount* measures all objects in the order of their gfids. Meanwhile the old totals serve as an
 //! estimate. The objects are listed without the lock, so the ledger adds those that have changed since the listing began.
 
 use super::walker::Walker;
+use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::quota::{BLOCK_BYTES, Project, Totals, Usage, charge};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Most sparse files whose blocks are remembered. Further ones count their size.
 const SPARSE_MAX: usize = 1 << 20;
-/// A sparse file is measured this often after a change, because writeback and XFS's preallocation alter its blocks.
-const RECHECKS: u8 = 20;
-const RECHECKED_MAX: usize = 4_096;
+/// Most files that wait to be mapped. Further ones keep their estimate.
+const UNMAPPED_MAX: usize = 1 << 20;
 /// After so many objects have changed ahead of a recount, its listing starts again from where it is.
 const TOUCHED_MAX: usize = if cfg!(test) { 8 } else { 65_536 };
 const FILE_VERSION: u8 = 1;
@@ -37,8 +38,38 @@ pub struct Measure {
 }
 
 impl Measure {
-    fn rounded_size(self) -> u64 {
+    /// What it counts if it has no holes.
+    pub fn rounded_size(self) -> u64 {
         self.size.next_multiple_of(BLOCK_BYTES)
+    }
+
+    /// What it counts until it is mapped.
+    pub fn estimate(self) -> Usage {
+        Usage { bytes: charge(self.size, self.allocated), inodes: self.inodes }
+    }
+}
+
+/// The blocks of a file that hold data or are reserved, as far as they are known.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Footprint {
+    /// Their size.
+    pub bytes: u64,
+    /// Only the blocks below this offset are included.
+    pub mapped_to: u64,
+}
+
+impl Footprint {
+    /// Nothing is mapped.
+    pub const UNKNOWN: Footprint = Footprint { bytes: 0, mapped_to: 0 };
+
+    /// That of a whole file.
+    pub fn complete(bytes: u64) -> Footprint {
+        Footprint { bytes, mapped_to: u64::MAX }
+    }
+
+    /// Whether the whole file is mapped.
+    pub fn is_complete(self) -> bool {
+        self.mapped_to == u64::MAX
     }
 }
 
@@ -68,6 +99,11 @@ impl Recount {
         }
     }
 
+    /// The objects below this gfid are counted. `None` once all are.
+    fn position(&self) -> Option<Gfid> {
+        self.listed.first().copied().or(self.unlisted)
+    }
+
     fn touch(&mut self, gfid: Gfid) {
         let is_unlisted = self.unlisted.is_some_and(|from| gfid >= from);
         let waiting = if is_unlisted { &mut self.touched } else { &mut self.listed };
@@ -84,19 +120,20 @@ fn next_listing() -> u64 {
     LISTINGS.fetch_add(1, Ordering::Relaxed)
 }
 
-/// A recount that a clean shutdown has interrupted. It follows `Stored`, where release 0.3.0 ignores it.
+/// What a clean shutdown adds. It follows `Stored`, where release 0.3.0 ignores it.
 #[derive(Serialize, Deserialize)]
-struct Interrupted {
-    from: [u8; 16],
-    totals: Totals,
+struct Closed {
+    /// The position and the totals of an interrupted recount.
+    recount: Option<([u8; 16], Totals)>,
     sparse: Vec<([u8; 16], u64)>,
+    unmapped: Vec<([u8; 16], Footprint)>,
 }
 
 /// What `.brickfs/usage` holds after its version byte, as postcard, followed by a crc32c.
 #[derive(Serialize, Deserialize)]
 struct Stored {
     totals: Totals,
-    /// Present if the totals were exact when the brick was closed.
+    /// Only release 0.3.0 stores this. It counted allocated blocks, so each release recounts what the other has stored.
     sparse: Option<Vec<([u8; 16], u64)>>,
 }
 
@@ -106,6 +143,8 @@ pub enum RecountStep {
     List(u64, Gfid),
     /// This object has to be passed to `UsageLedger::count`.
     Count(Gfid),
+    /// This file has to be passed to `UsageStore::map_file`.
+    Map(Gfid),
     /// A repair is still running, and would start the recount again.
     Wait,
 }
@@ -116,7 +155,8 @@ pub struct UsageLedger {
     /// What the objects that may have changed counted before.
     changed: BTreeMap<Gfid, Charge>,
     sparse: BTreeMap<Gfid, u64>,
-    rechecks: BTreeMap<Gfid, u8>,
+    /// The files that count an estimate.
+    unmapped: BTreeMap<Gfid, Footprint>,
     recount: Option<Recount>,
 }
 
@@ -135,27 +175,35 @@ impl UsageLedger {
     pub fn new(file: &[u8], was_closed: bool) -> UsageLedger {
         let body = file.split_last_chunk().filter(|(body, crc)| crc32c::crc32c(body) == u32::from_le_bytes(**crc));
         let stored = body.and_then(|(body, _)| postcard::take_from_bytes(body.strip_prefix(&[FILE_VERSION])?).ok());
-        let (Stored { totals, sparse }, rest) = stored.unwrap_or((Stored { totals: Totals::new(), sparse: None }, &[]));
-        let (sparse, recount) = match (sparse, postcard::from_bytes::<Interrupted>(rest)) {
-            (Some(sparse), _) if was_closed => (sparse, None),
-            (None, Ok(it)) if was_closed => (it.sparse, Some(Recount::new(Gfid(it.from), it.totals))),
-            _ => (Vec::new(), Some(Recount::new(Walker::START, Totals::new()))),
-        };
-        let sparse = sparse.into_iter().map(|(gfid, bytes)| (Gfid(gfid), bytes)).collect();
-        UsageLedger { totals, changed: BTreeMap::new(), sparse, rechecks: BTreeMap::new(), recount }
+        let (totals, rest) = stored.map(|(Stored { totals, .. }, rest)| (totals, rest)).unwrap_or_default();
+        let mut ledger = UsageLedger::estimated(totals);
+        if was_closed && let Ok(closed) = postcard::from_bytes::<Closed>(rest) {
+            ledger.recount = closed.recount.map(|(from, totals)| Recount::new(Gfid(from), totals));
+            ledger.sparse = closed.sparse.into_iter().map(|(gfid, bytes)| (Gfid(gfid), bytes)).collect();
+            ledger.unmapped = closed.unmapped.into_iter().map(|(gfid, known)| (Gfid(gfid), known)).collect();
+        }
+        ledger
+    }
+
+    /// A ledger that has these totals until it has recounted.
+    pub fn estimated(totals: Totals) -> UsageLedger {
+        let recount = Some(Recount::new(Walker::START, Totals::new()));
+        UsageLedger { totals, changed: BTreeMap::new(), sparse: BTreeMap::new(), unmapped: BTreeMap::new(), recount }
     }
 
     /// The contents of the file. Only those of a brick that `is_closing` can spare the next start a recount.
     pub fn encode(&self, is_closing: bool) -> Vec<u8> {
-        let is_final = is_closing && self.changed.is_empty();
-        let sparse = || self.sparse.iter().map(|(gfid, bytes)| (gfid.0, *bytes)).collect();
-        let stored = Stored { totals: self.totals.clone(), sparse: (is_final && !self.is_recounting()).then(sparse) };
+        let (totals, recount) = match self.recount.as_ref().map(|it| (&it.totals, it.position())) {
+            Some((counted, Some(from))) => (&self.totals, Some((from.0, counted.clone()))),
+            Some((counted, None)) => (counted, None),
+            None => (&self.totals, None),
+        };
+        let stored = Stored { totals: totals.clone(), sparse: None };
         let mut file = postcard::to_extend(&stored, vec![FILE_VERSION]).unwrap_or_default();
-        if let Some(recount) = self.recount.as_ref().filter(|_| is_final)
-            && let Some(from) = recount.listed.first().copied().or(recount.unlisted)
-        {
-            let interrupted = Interrupted { from: from.0, totals: recount.totals.clone(), sparse: sparse() };
-            file = postcard::to_extend(&interrupted, file).unwrap_or_default();
+        if is_closing && self.changed.is_empty() {
+            let sparse = self.sparse.iter().map(|(gfid, bytes)| (gfid.0, *bytes)).collect();
+            let unmapped = self.unmapped.iter().map(|(gfid, known)| (gfid.0, *known)).collect();
+            file = postcard::to_extend(&Closed { recount, sparse, unmapped }, file).unwrap_or_default();
         }
         file.extend(crc32c::crc32c(&file).to_le_bytes());
         file
@@ -168,11 +216,12 @@ impl UsageLedger {
 
     /// Whether the totals are an estimate.
     pub fn is_recounting(&self) -> bool {
-        self.recount.is_some()
+        self.recount.is_some() || !self.unmapped.is_empty()
     }
 
-    fn is_counted(&self, gfid: &Gfid) -> bool {
-        self.recount.as_ref().and_then(|it| it.listed.first().copied().or(it.unlisted)).is_none_or(|next| *gfid < next)
+    /// False for an object that a recount has yet to reach.
+    pub fn is_counted(&self, gfid: &Gfid) -> bool {
+        self.recount.as_ref().and_then(Recount::position).is_none_or(|next| *gfid < next)
     }
 
     /// Whether `note_before` has been told of an object that is not settled yet.
@@ -190,56 +239,66 @@ impl UsageLedger {
         self.changed.keys().next().copied()
     }
 
+    /// What is known of an object that has not changed since it was settled.
+    pub fn footprint(&self, gfid: &Gfid, measure: Option<Measure>) -> Footprint {
+        let Some(measure) = measure.filter(|_| self.is_counted(gfid)) else { return Footprint::UNKNOWN };
+        let bytes = self.sparse.get(gfid).copied().unwrap_or(measure.rounded_size());
+        self.unmapped.get(gfid).copied().unwrap_or(Footprint::complete(bytes))
+    }
+
     /// An object is about to change.
     pub fn note_before(&mut self, gfid: Gfid, measure: Option<Measure>) {
         let bytes = |it: Measure| match self.is_counted(&gfid) {
             true => self.sparse.get(&gfid).copied().unwrap_or(it.rounded_size()),
-            false => charge(it.size, it.allocated),
+            false => it.estimate().bytes,
         };
         let before = measure.map(|it| (it.project, Usage { bytes: bytes(it), inodes: it.inodes }));
         self.changed.entry(gfid).or_insert(before);
     }
 
     /// Adds what has changed of an object since `note_before`.
-    pub fn settle(&mut self, gfid: Gfid, measure: Option<Measure>) {
+    pub fn settle(&mut self, gfid: Gfid, measure: Option<Measure>, footprint: Footprint) {
         let Some(before) = self.changed.remove(&gfid) else { return };
-        let after = self.record(gfid, measure);
+        let after = match self.is_counted(&gfid) {
+            true => self.record(gfid, measure, footprint),
+            false => measure.map(|it| (it.project, it.estimate())),
+        };
         add(&mut self.totals, before, after);
         if self.is_counted(&gfid) {
             self.recount.iter_mut().for_each(|recount| add(&mut recount.totals, before, after));
         } else if let Some(recount) = &mut self.recount {
             recount.touch(gfid);
         }
-        if before != after && self.sparse.contains_key(&gfid) && self.rechecks.len() < RECHECKED_MAX {
-            self.rechecks.insert(gfid, RECHECKS);
-        }
     }
 
-    fn record(&mut self, gfid: Gfid, measure: Option<Measure>) -> Charge {
+    fn record(&mut self, gfid: Gfid, measure: Option<Measure>, footprint: Footprint) -> Charge {
         self.sparse.remove(&gfid);
+        self.unmapped.remove(&gfid);
         let measure = measure?;
+        if !footprint.is_complete() && self.unmapped.len() < UNMAPPED_MAX {
+            self.unmapped.insert(gfid, footprint);
+        }
+        let found = if footprint.is_complete() { footprint.bytes } else { measure.estimate().bytes };
         let mut bytes = measure.rounded_size();
-        if measure.allocated < bytes && self.sparse.len() < SPARSE_MAX {
-            bytes = measure.allocated;
+        if found < bytes && self.sparse.len() < SPARSE_MAX {
+            bytes = found;
             self.sparse.insert(gfid, bytes);
         }
         Some((measure.project, Usage { bytes, inodes: measure.inodes }))
     }
 
-    /// The sparse files that should be measured once more.
-    pub fn take_rechecks(&mut self) -> Vec<Gfid> {
-        self.rechecks.retain(|_, left| std::mem::replace(left, left.saturating_sub(1)) > 0);
-        self.rechecks.keys().copied().collect()
-    }
-
     /// Starts a recount from its beginning.
     pub fn start_recount(&mut self) {
         self.sparse.clear();
+        self.unmapped.clear();
         self.recount = Some(Recount::new(Walker::START, Totals::new()));
     }
 
     /// The next step of a recount, or `None` once it has ended. All changes must be settled before a step.
     pub fn recount_step(&mut self) -> Option<RecountStep> {
+        if let Some(gfid) = self.unmapped.keys().next() {
+            return Some(RecountStep::Map(*gfid));
+        }
         let recount = self.recount.as_ref()?;
         match (recount.listed.first(), recount.unlisted) {
             (Some(gfid), _) => return Some(RecountStep::Count(*gfid)),
@@ -259,16 +318,16 @@ impl UsageLedger {
     }
 
     /// Answers `RecountStep::Count`.
-    pub fn count(&mut self, gfid: Gfid, measure: Option<Measure>) {
+    pub fn count(&mut self, gfid: Gfid, measure: Option<Measure>, footprint: Footprint) {
         if self.recount.as_mut().is_some_and(|recount| recount.listed.remove(&gfid)) {
-            let counted = self.record(gfid, measure);
+            let counted = self.record(gfid, measure, footprint);
             self.recount.iter_mut().for_each(|recount| add(&mut recount.totals, None, counted));
         }
     }
 }
 
-/// Work that writes a file, and so runs outside all locks.
-pub type Save = Box<dyn FnOnce() + Send>;
+/// Work that waits for the disk, and so runs outside all locks.
+pub type DiskWork = Box<dyn FnOnce() + Send>;
 
 /// The part of a store that counts the usage of quotas.
 pub trait UsageStore {
@@ -277,9 +336,15 @@ pub trait UsageStore {
     /// The usage by project, and whether it is exact.
     fn usage(&mut self) -> (Totals, bool);
     /// Call it every second. Returns the work that stores an estimate for the next start, if that is due.
-    fn tick_usage(&mut self) -> Option<Save>;
+    fn tick_usage(&mut self) -> Option<DiskWork>;
     /// Does a little of a recount. Returns its next step, unless it has ended.
     fn recount_usage(&mut self) -> Option<RecountStep>;
+    /// The work that reads what the next `map_file` needs into the kernel's cache.
+    fn warm_file(&mut self, gfid: &Gfid) -> Option<DiskWork>;
+    /// Maps the next part of a file.
+    fn map_file(&mut self, gfid: &Gfid);
+    /// The bytes that do not count yet in a range of whole blocks within a file.
+    fn holes_in(&mut self, gfid: &Gfid, range: Range<u64>) -> Result<u64, Errno>;
     /// See `UsageLedger::list`.
     fn list_for_recount(&mut self, listing: u64, objects: Vec<Gfid>, next: Option<Gfid>);
     /// Says whether the brick is healed only because it has missed changes. Any other heal causes a recount, because the
@@ -292,6 +357,7 @@ mod tests {
     use super::*;
 
     const FILE: Gfid = Gfid([7; 16]);
+    const BLOCK: Footprint = Footprint { bytes: 4_096, mapped_to: u64::MAX };
 
     fn file(size: u64, allocated: u64) -> Option<Measure> {
         Some(Measure { project: 1, inodes: 1, size, allocated })
@@ -302,8 +368,8 @@ mod tests {
         while let Some(step) = ledger.recount_step() {
             match step {
                 RecountStep::List(listing, _) => ledger.list(listing, vec![FILE], None),
-                RecountStep::Wait => {}
-                RecountStep::Count(gfid) => ledger.count(gfid, measure),
+                RecountStep::Wait | RecountStep::Map(_) => unreachable!(),
+                RecountStep::Count(gfid) => ledger.count(gfid, measure, BLOCK),
             }
         }
         ledger
@@ -313,9 +379,9 @@ mod tests {
     fn blocks_that_the_file_system_adds_to_a_sparse_file_cause_no_drift() {
         let closed = recounted(file(1 << 20, 8_192)).encode(true);
         let mut ledger = UsageLedger::new(&closed, true);
-        assert_eq!(ledger.totals()[&1], Usage { bytes: 8_192, inodes: 1 });
-        ledger.note_before(FILE, file(1 << 20, 4_096));
-        ledger.settle(FILE, None);
+        assert_eq!(ledger.totals()[&1], Usage { bytes: 4_096, inodes: 1 });
+        ledger.note_before(FILE, file(1 << 20, 0));
+        ledger.settle(FILE, None, BLOCK);
         assert!(ledger.totals().is_empty() && !ledger.is_recounting());
     }
 
@@ -324,17 +390,40 @@ mod tests {
         let (mut ledger, [early, late, next]) = (UsageLedger::new(&[], true), [1, 8, 9].map(|it| Gfid([it; 16])));
         let Some(RecountStep::List(listing, _)) = ledger.recount_step() else { panic!("no listing") };
         ledger.note_before(early, None);
-        ledger.settle(early, file(1, 4_096));
+        ledger.settle(early, file(1, 4_096), BLOCK);
         ledger.list(listing, vec![FILE, late], Some(next));
-        [early, FILE].into_iter().for_each(|gfid| ledger.count(gfid, file(1, 4_096)));
+        [early, FILE].into_iter().for_each(|gfid| ledger.count(gfid, file(1, 4_096), BLOCK));
         let closed = ledger.encode(true);
         assert!(matches!(UsageLedger::new(&closed, false).recount_step(), Some(RecountStep::List(_, Walker::START))));
         let mut ledger = UsageLedger::new(&closed, true);
         let Some(RecountStep::List(listing, from)) = ledger.recount_step() else { panic!("no listing") };
         ledger.list(listing, vec![late], None);
-        ledger.count(late, file(1, 4_096));
+        ledger.count(late, file(1, 4_096), BLOCK);
         assert!(from == late && ledger.recount_step().is_none());
         assert_eq!(ledger.totals()[&1].inodes, 3);
+    }
+
+    #[test]
+    fn the_mapping_of_a_file_continues_after_a_clean_shutdown() {
+        let (mut ledger, image) = (recounted(None), file(1 << 30, 1 << 20));
+        let half = Footprint { bytes: 4_096, mapped_to: 1 << 29 };
+        ledger.note_before(FILE, None);
+        ledger.settle(FILE, image, half);
+        let mut ledger = UsageLedger::new(&ledger.encode(true), true);
+        assert!(ledger.is_recounting() && matches!(ledger.recount_step(), Some(RecountStep::Map(FILE))));
+        assert_eq!((ledger.footprint(&FILE, image), ledger.totals()[&1].bytes), (half, 1 << 20));
+        ledger.note_before(FILE, image);
+        ledger.settle(FILE, image, BLOCK);
+        assert_eq!((ledger.is_recounting(), ledger.totals()[&1].bytes), (false, 4_096));
+    }
+
+    #[test]
+    fn the_totals_of_release_0_3_0_are_only_an_estimate() {
+        let stored = Stored { totals: [(1, Usage { bytes: 8_192, inodes: 1 })].into(), sparse: Some(Vec::new()) };
+        let mut file = postcard::to_extend(&stored, vec![FILE_VERSION]).unwrap();
+        file.extend(crc32c::crc32c(&file).to_le_bytes());
+        let ledger = UsageLedger::new(&file, true);
+        assert!(ledger.is_recounting() && *ledger.totals() == stored.totals);
     }
 
     #[test]

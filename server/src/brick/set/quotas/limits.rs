@@ -6,7 +6,7 @@ use crate::brick::records::effect::Step;
 use crate::brick::set::admission::rules::{Obstacle, Rule, Verdict};
 use crate::brick::set::commit::Change;
 use crate::brick::set::{SetEngine, Stop};
-use crate::brick::store::files::{Allocation, Blocks};
+use crate::brick::store::files::Allocation;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::quota::{BLOCK_BYTES, Limits, Project, Quotas, Totals, Usage};
@@ -218,10 +218,7 @@ fn data_growth(
         // Blocks beyond the end of a file are not counted, so they would escape the quota.
         return Err(Errno::EOPNOTSUPP.into());
     }
-    let (inside, holes) = (start..end.min(size), size.saturating_sub(attr.blocks.saturating_mul(512)));
-    let fills_hole =
-        holes > 0 && !inside.is_empty() && set.store.open_file(&gfid)?.blocks(inside.clone())? == Blocks::Missing;
-    let filled = if fills_hole { holes.min(inside.end - inside.start) } else { 0 };
+    let filled = if start < size { set.store.holes_in(&gfid, start..end.min(size))? } else { 0 };
     let bytes = end.saturating_sub(start.max(size)) + filled;
     Ok((bytes > 0).then_some((project, Usage { bytes, inodes: 0 })))
 }

@@ -101,7 +101,7 @@ impl WritableStore for PosixStore {
     }
 
     fn repair_data(&mut self, gfid: &Gfid, range: std::ops::Range<u64>, data: &[u8]) -> Result<u64, Errno> {
-        self.expect_changes([*gfid]);
+        self.expect_repair(gfid);
         copies::repair_data(self, gfid, range, data)
     }
 

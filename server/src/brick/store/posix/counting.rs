@@ -1,28 +1,37 @@
 //! Keeps the usage ledger of a POSIX brick (`store::usage`): measures objects, and stores the totals in `.brickfs/usage`.
 
+use super::footprints::{self, Tally};
 use super::{PosixStore, copies};
 use crate::brick::records::effect::{Item, Old, Step};
 use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::store::format::DOT_DIR;
-use crate::brick::store::usage::{Measure, RecountStep, Save, UsageLedger, UsageStore};
+use crate::brick::store::usage::{DiskWork, Footprint, Measure, RecountStep, UsageLedger, UsageStore};
 use crate::brick::store::{BrickStore as _, fs};
 use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::quota::Totals;
+use brickfs_common::quota::{BLOCK_BYTES, Totals};
 use brickfs_common::replicate::key::Key;
 use brickfs_common::stripes::piece_of;
+use rustix::fs::OFlags;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// Changes are settled once there are this many, while their objects are still cached.
 const CHANGED_MAX: usize = 256;
 /// Objects that a recount measures under one hold of the lock.
 const COUNTED_AT_ONCE: usize = if cfg!(test) { 3 } else { 64 };
-/// The ticks between two rechecks of sparse files, and between two stored estimates.
+/// A file with more blocks may have extents that are not cached with its inode, so only the job maps it.
+const MAPPED_AT_ONCE_BYTES: u64 = if cfg!(test) { BLOCK_BYTES } else { 1 << 20 };
+/// The ticks between two stored estimates.
 const SLOW_TICKS: u64 = 30;
 
 /// The ledger of a brick whose volume has quotas.
 pub(super) struct Counting {
     ledger: UsageLedger,
+    /// The footprints of the objects that are not settled.
+    tallies: BTreeMap<Gfid, Tally>,
     ticks: u64,
     /// The last tick in which something has changed the brick without being measured.
     doubted_in: Option<u64>,
@@ -38,7 +47,14 @@ fn file(brick: &Path) -> PathBuf {
 impl Counting {
     fn new(file: &[u8], was_closed: bool) -> Counting {
         let ledger = UsageLedger::new(file, was_closed);
-        Counting { stored: ledger.totals().clone(), ledger, ticks: 0, doubted_in: None, measures_heals: false }
+        Counting {
+            stored: ledger.totals().clone(),
+            ledger,
+            tallies: BTreeMap::new(),
+            ticks: 0,
+            doubted_in: None,
+            measures_heals: false,
+        }
     }
 
     /// The ledger that the brick has stored, if any.
@@ -80,15 +96,34 @@ impl PosixStore {
 
     /// Call it before the size, the project or the existence of objects changes.
     pub(super) fn expect_changes(&mut self, objects: impl IntoIterator<Item = Gfid>) {
-        if self.counting.as_ref().is_some_and(|it| it.ledger.changed_count() >= CHANGED_MAX) {
+        let Some(Counting { ledger, .. }) = &self.counting else { return };
+        let objects: Vec<Gfid> = objects.into_iter().collect();
+        // A write opens its file twice, and both must have the same tally.
+        if ledger.changed_count() >= CHANGED_MAX && !objects.iter().all(|gfid| ledger.is_changed(gfid)) {
             self.settle_usage();
         }
         for gfid in objects {
             if self.counting.as_ref().is_some_and(|it| !it.ledger.is_changed(&gfid)) {
                 let measure = self.measure(&gfid);
-                self.counting.iter_mut().for_each(|it| it.ledger.note_before(gfid, measure));
+                if let Some(Counting { ledger, tallies, .. }) = &mut self.counting {
+                    tallies.insert(gfid, Tally::new(ledger.footprint(&gfid, measure), self.block_bytes));
+                    ledger.note_before(gfid, measure);
+                }
             }
         }
+    }
+
+    /// Call it before a file is repaired. The damage may have changed its blocks, so it is mapped again.
+    pub(super) fn expect_repair(&mut self, gfid: &Gfid) {
+        self.expect_changes([*gfid]);
+        self.tally(gfid).inspect(|tally| tally.set(Footprint::UNKNOWN));
+    }
+
+    /// What counts the edits of a file after `expect_changes`. A file outside all quotas needs nothing.
+    pub(super) fn tally(&self, gfid: &Gfid) -> Option<Tally> {
+        let tally = self.counting.as_ref()?.tallies.get(gfid)?;
+        let is_outside = self.metas.peek(gfid).is_some_and(|meta| meta.project == 0);
+        (!is_outside || tally.get() != Footprint::UNKNOWN).then(|| tally.clone())
     }
 
     /// Call it before a heal gives a key this state.
@@ -141,10 +176,41 @@ impl PosixStore {
         })
     }
 
+    fn footprint(&self, gfid: &Gfid, measure: Option<Measure>) -> Footprint {
+        let Some(counting) = &self.counting else { return Footprint::UNKNOWN };
+        counting.tallies.get(gfid).map_or_else(|| counting.ledger.footprint(gfid, measure), Tally::get)
+    }
+
+    /// Completes a footprint if that is cheap.
+    fn map_if_small(&self, gfid: &Gfid, measure: Option<Measure>, known: Footprint) -> Footprint {
+        let Some(measure) = measure.filter(|it| !known.is_complete() || it.size == 0) else { return known };
+        // On XFS, a file with holes can have as many blocks as one without.
+        let is_dense =
+            measure.allocated >= measure.rounded_size() && (self.speculation.is_none() || measure.size <= BLOCK_BYTES);
+        match measure.allocated {
+            _ if is_dense => Footprint::complete(measure.rounded_size()),
+            ..=MAPPED_AT_ONCE_BYTES => self.map_part(gfid, measure, known),
+            _ => known,
+        }
+    }
+
+    /// A file that cannot be mapped keeps its estimate.
+    fn map_part(&self, gfid: &Gfid, measure: Measure, known: Footprint) -> Footprint {
+        let mapped = self.open_object(gfid, OFlags::RDONLY).and_then(|file| footprints::advance(&file, known, false));
+        mapped.unwrap_or(Footprint::complete(measure.estimate().bytes))
+    }
+
     fn settle_usage(&mut self) {
         while let Some(gfid) = self.counting.as_ref().and_then(|it| it.ledger.next_changed()) {
             let measure = self.measure(&gfid);
-            self.counting.iter_mut().for_each(|it| it.ledger.settle(gfid, measure));
+            let mut footprint = self.footprint(&gfid, measure);
+            if self.counting.as_ref().is_some_and(|it| it.ledger.is_counted(&gfid)) {
+                footprint = self.map_if_small(&gfid, measure, footprint);
+            }
+            if let Some(counting) = &mut self.counting {
+                counting.tallies.remove(&gfid);
+                counting.ledger.settle(gfid, measure, footprint);
+            }
         }
     }
 }
@@ -164,13 +230,13 @@ impl UsageStore for PosixStore {
         ledger.map(|ledger| (ledger.totals().clone(), !ledger.is_recounting())).unwrap_or_default()
     }
 
-    fn tick_usage(&mut self) -> Option<Save> {
+    fn tick_usage(&mut self) -> Option<DiskWork> {
         self.settle_usage();
         let counting = self.counting.as_mut()?;
         counting.ticks += 1;
-        let rechecks = counting.ticks.is_multiple_of(SLOW_TICKS).then(|| counting.ledger.take_rechecks())?;
-        rechecks.into_iter().for_each(|gfid| self.expect_changes([gfid]));
-        let counting = self.counting.as_mut().filter(|it| it.stored != *it.ledger.totals())?;
+        if !counting.ticks.is_multiple_of(SLOW_TICKS) || counting.stored == *counting.ledger.totals() {
+            return None;
+        }
         counting.stored = counting.ledger.totals().clone();
         let (path, contents) = (file(&self.path), counting.ledger.encode(false));
         Some(Box::new(move || {
@@ -188,9 +254,32 @@ impl UsageStore for PosixStore {
         for _ in 0..COUNTED_AT_ONCE {
             let Some(RecountStep::Count(gfid)) = self.counting.as_mut()?.ledger.recount_step() else { break };
             let measure = self.measure(&gfid);
-            self.counting.as_mut()?.ledger.count(gfid, measure);
+            let footprint = self.map_if_small(&gfid, measure, Footprint::UNKNOWN);
+            self.counting.as_mut()?.ledger.count(gfid, measure, footprint);
         }
         self.counting.as_mut()?.ledger.recount_step()
+    }
+
+    fn warm_file(&mut self, gfid: &Gfid) -> Option<DiskWork> {
+        let measure = self.measure(gfid);
+        let (file, known) = (self.open_object(gfid, OFlags::RDONLY).ok()?, self.footprint(gfid, measure));
+        Some(Box::new(move || _ = footprints::advance(&file, known, true)))
+    }
+
+    fn map_file(&mut self, gfid: &Gfid) {
+        self.expect_changes([*gfid]);
+        if let (Some(measure), Some(tally)) = (self.measure(gfid), self.tally(gfid)) {
+            tally.set(self.map_part(gfid, measure, tally.get()));
+        }
+        self.settle_usage();
+    }
+
+    fn holes_in(&mut self, gfid: &Gfid, range: Range<u64>) -> Result<u64, Errno> {
+        let measure = self.measure(gfid);
+        if measure.is_some_and(|it| self.footprint(gfid, measure).bytes == it.rounded_size()) {
+            return Ok(0);
+        }
+        Ok(range.end - range.start - footprints::measure(&*self.file(gfid)?, range)?)
     }
 
     fn list_for_recount(&mut self, listing: u64, objects: Vec<Gfid>, next: Option<Gfid>) {

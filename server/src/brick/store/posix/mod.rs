@@ -37,6 +37,7 @@ mod dirs;
 pub mod disk_error;
 pub(super) mod extents;
 mod files;
+mod footprints;
 mod freeing;
 mod fs_limits;
 mod healing;
@@ -128,6 +129,8 @@ pub struct PosixStore {
     /// Reading a file sets its access time as with the mount option `relatime`.
     keeps_relatime: bool,
     disk: Disk,
+    /// The block size of the file system.
+    block_bytes: u64,
     allocator: Allocator,
     speculation: Option<Arc<speculation::Speculation>>,
     /// What was found damaged, newest last.
@@ -240,6 +243,7 @@ impl PosixStore {
             keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
             disk,
             syncing: syncing::Syncing::of(&root, device, disk_error)?,
+            block_bytes: fs::fstatfs(&root).map_err(errno)?.f_bsize as u64,
             allocator: Allocator::new(disk),
             speculation: speculation::Speculation::of(&root),
             damage: Vec::new(),

@@ -1,5 +1,6 @@
 //! An open file whose reads are verified and whose changes enter the change feed. All file data changes through it.
 
+use super::footprints::{Affected, Tally};
 use super::speculation::Speculation;
 use super::{Disk, PosixStore, errno, ranges};
 use crate::brick::store::WritableFile;
@@ -22,6 +23,7 @@ pub(super) struct TrackedFile {
     file: Arc<File>,
     checksums: Checksums,
     speculation: Option<Arc<Speculation>>,
+    tally: Option<Tally>,
 }
 
 pub(super) fn open(store: &mut PosixStore, gfid: &Gfid) -> Result<TrackedFile, Errno> {
@@ -30,6 +32,7 @@ pub(super) fn open(store: &mut PosixStore, gfid: &Gfid) -> Result<TrackedFile, E
         file: store.file(gfid)?,
         checksums: store.checksums.clone(),
         speculation: store.speculation.clone(),
+        tally: store.tally(gfid),
     })
 }
 
@@ -54,6 +57,22 @@ pub(super) fn correct_stat(checksums: &Checksums, gfid: &Gfid, stat: &mut fs::St
 impl TrackedFile {
     /// Runs `perform`, which makes this edit.
     pub fn edit<E: From<Errno>>(&self, edit: Edit<'_>, perform: impl FnOnce(&File) -> Result<(), E>) -> Result<(), E> {
+        self.counted(edit.into(), || self.checksummed(edit, perform))
+    }
+
+    /// Runs a change of the file's blocks, and counts it for its quota.
+    pub fn counted<T, E>(&self, affected: Affected, change: impl FnOnce() -> Result<T, E>) -> Result<T, E> {
+        match &self.tally {
+            Some(tally) => tally.around(&self.file, affected, change),
+            None => change(),
+        }
+    }
+
+    fn checksummed<E: From<Errno>>(
+        &self,
+        edit: Edit<'_>,
+        perform: impl FnOnce(&File) -> Result<(), E>,
+    ) -> Result<(), E> {
         self.checksums.edit(&self.gfid, &self.file, edit, || {
             self.prepare(edit);
             perform(&self.file)
@@ -66,7 +85,11 @@ impl TrackedFile {
 
     /// Copies up to `length` bytes to the offset `to`, and returns how many. The source is read to verify it, but the file
     /// system makes the copy, so that it can share the blocks.
-    pub fn copy_from(&self, (source, from): (&TrackedFile, u64), to: u64, length: u64) -> Result<u64, Errno> {
+    pub fn copy_from(&self, source: (&TrackedFile, u64), to: u64, length: u64) -> Result<u64, Errno> {
+        self.counted(Affected::Other(to..to.saturating_add(length)), || self.copy(source, to, length))
+    }
+
+    fn copy(&self, (source, from): (&TrackedFile, u64), to: u64, length: u64) -> Result<u64, Errno> {
         let copy = |length| ranges::copy_range((&source.file, from), (&self.file, to), length);
         self.prepare(Edit::Write(to, &[]));
         if let Some(copied) = self.checksums.if_off(|| copy(length)) {
@@ -75,7 +98,7 @@ impl TrackedFile {
         let (data, mut copied) = (source.read(from, length as usize)?, 0);
         // Only bricks without replicas copy in place.
         let _last_copy = self.checksums.as_last_copy();
-        let result = self.edit(Edit::Write(to, &data), |_| {
+        let result = self.checksummed(Edit::Write(to, &data), |_| {
             copied = copy(data.len() as u64)?;
             if copied == data.len() as u64 { Ok(()) } else { Err(Errno::EIO) }
         });

@@ -77,6 +77,11 @@ impl Task for Recount<'_> {
             None => return Ok(Step::Done),
             Some((RecountStep::Wait, _)) => return Ok(Step::Wait(WAIT)),
             Some((RecountStep::Count(_), _)) => return Ok(Step::More),
+            Some((RecountStep::Map(gfid), _)) => {
+                self.brick.with(|store| store.warm_file(&gfid)).flatten().into_iter().for_each(|warm| warm());
+                self.brick.with(|store| store.map_file(&gfid));
+                return Ok(Step::More);
+            }
             Some((RecountStep::List(listing, from), path)) => (listing, from, path),
         };
         self.walk.take_if(|(number, _)| *number != listing);

@@ -8,6 +8,7 @@ use crate::brick::store::feed::Edit;
 use crate::brick::store::files::{Allocation, DataFile as _, Reserved};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
+use crate::brick::store::posix::footprints::Affected;
 use crate::brick::store::posix::ranges::Disk;
 use crate::brick::store::posix::{errno, tracked};
 use brickfs_common::attr::{Kind, Timestamp};
@@ -283,7 +284,8 @@ fn take_reservations(
         let result = match mode {
             // It changes no data, but may meet a bad last block.
             0 => tracked::allocate(store, gfid, flags, range.start, length),
-            _ => store.allocator.allocate(file, flags, range.start, length),
+            _ => tracked::open(store, gfid)?
+                .counted(Affected::Other(range.clone()), || store.allocator.allocate(file, flags, range.start, length)),
         };
         match result {
             // This file system cannot reserve space there, which is no reason to go without the replica.
