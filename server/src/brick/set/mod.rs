@@ -192,7 +192,10 @@ impl SetEngine {
             }
             // A file with very many names gets some of them before it has arrived.
             Some(meta) if meta.home != self.id && self.held().brings(&meta.gfid) => Err(Stop::UNAVAILABLE),
-            Some(meta) => Ok(Look::Native(meta)),
+            Some(meta) => {
+                quotas::outside_names::note_seen(self, parent, &meta.gfid);
+                Ok(Look::Native(meta))
+            }
             None => match self.store.claim(parent, name) {
                 // Its coordinator has lost that with the power, and denies the claim: no absence (N2).
                 Ok(claim) if self.held().gives_back(parent, name, claim) => Err(Stop::UNAVAILABLE),

@@ -10,6 +10,7 @@ use crate::brick::set;
 use crate::brick::set::directories::inherited::describe_copy;
 use crate::brick::set::directories::{inherited, touches};
 use crate::brick::set::leases::recalls;
+use crate::brick::set::quotas::outside_names;
 use crate::brick::set::replication::{durability, replies};
 use crate::brick::set::transactions::participant::{Prepared, old_of};
 use crate::brick::set::transactions::power_loss::Phase;
@@ -401,6 +402,7 @@ fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply,
     if !set.store().bears(gfid, &place.parent(), &place.name)? {
         return Ok(if set.held().may_give_back(gfid, place) { PeerReply::Busy } else { PeerReply::Attr(None) });
     }
+    outside_names::note_seen(set, &place.parent(), gfid);
     match set.store().attr(gfid) {
         // The object is named and its home has lost it: damage, which is not the same as absence.
         Err(Errno::ESTALE) => {

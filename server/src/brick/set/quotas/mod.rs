@@ -6,10 +6,12 @@
 //! | `allowance` | how much the set may add to one quota before it has to ask the other sets |
 //! | `tags` | the rule that keeps renames within a quota, and the steps that give objects their project |
 //! | `listings` | the directories that are being tagged |
+//! | `outside_names` | files that have hard links outside their quota |
 
 mod allowance;
 pub mod limits;
 pub mod listings;
+pub mod outside_names;
 pub mod tags;
 
 use crate::brick::set::SetEngine;
@@ -32,6 +34,7 @@ pub(super) struct QuotaState {
     limits: limits::State,
     queue: tags::Queue,
     listings: listings::Listings,
+    suspects: outside_names::Suspects,
 }
 
 /// Gives a set the quotas of its volume.

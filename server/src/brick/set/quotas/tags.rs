@@ -4,6 +4,7 @@
 //! the boundaries that are changing, and queues the directory in which a wrong project appears. The round
 //! (`volume::quotas::round`) works through the queues of all sets.
 
+use super::outside_names;
 use crate::brick::records::effect::{Item, Outcome, Place, Step};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::records::meta::Meta;
@@ -235,6 +236,9 @@ pub fn tag_entries(set: &mut SetEngine, now: Timestamp, dir: &Gfid, names: &[Vec
         let (project, is_striped) = (proper_project(set, &meta, outer), meta.flags & IS_STRIPED != 0);
         let is_wrong = project != meta.project;
         steps.extend(is_wrong.then_some(Step::Tag { gfid: meta.gfid.0, project }));
+        if is_wrong && meta.kind != Kind::Directory {
+            outside_names::note_tagged(set, &meta.gfid, project);
+        }
         if is_striped {
             set.store.note_if_resizing(meta.gfid);
         }
@@ -264,10 +268,13 @@ impl Rule for QuotaBoundaries {
                 _ => continue,
             };
             let (Ok(from), Ok(to)) = (set.store.meta(&from), set.store.meta(&to)) else { continue };
-            let table = &set.quotas.table;
+            let table = set.quotas.table.clone();
             // Objects inside a new boundary may not have its project yet, so only the end of the round can tell.
             wait_if(from.project != to.project && table.round.is_some_and(|round| round.is_closing))?;
-            if table.boundary(from.project) != table.boundary(to.project) {
+            if table.boundary(from.project) != table.boundary(to.project)
+                && !(matches!(step, Step::Link { .. })
+                    && outside_names::may_link(set, &from.gfid, from.project, to.project))
+            {
                 return Err(Errno::EXDEV.into());
             }
             // The round has to know this life of the set, or it would not notice that the queue was lost.

@@ -390,3 +390,39 @@ fn a_recovery_scan_that_waits_for_the_tagging_is_not_failing() {
         stage.until(|| scan().is_none());
     });
 }
+
+#[test]
+fn names_outside_a_quota_can_be_linked_and_the_last_one_releases_the_file() {
+    for dentry_set in [0, 1] {
+        play(volume(2, 1), |stage| {
+            let [data, backup] = ["data", "backup"].map(|name| stage.mkdir((ROOT, name)));
+            let (inside, [first, second]) = (stage.name(data, 0), stage.names(backup, [dentry_set; 2]));
+            let file = stage.create(inside);
+            stage.run(link(file, first));
+            set_quota(stage, 1, data, Some(MIB), None);
+            stage.restart(0);
+            _ = [link(file, second), unlink(second), unlink(inside)].map(|fop| stage.run(fop));
+            stage.restart(0);
+            stage.stat(first).unwrap();
+            _ = [link(file, second), unlink(second)].map(|fop| stage.run(fop));
+            stage.rest();
+            stage.stat(first).unwrap();
+            stage.rest();
+            assert_eq!(stage.run(link(file, second)).attr.unwrap().project, 0);
+            assert_eq!(stage.call(link(file, inside)).err(), Some(Errno::EXDEV));
+        });
+    }
+}
+
+#[test]
+fn a_sparse_file_that_is_tagged_counts_its_data_and_only_its_holes_need_room() {
+    play(volume(1, 2), |stage| {
+        let file = stage.create((ROOT, "image"));
+        (0..10).for_each(|nth| _ = stage.run(write(file, nth * 8_192, b"x")));
+        set_quota(stage, 1, ROOT, Some(11 * 4_096), None);
+        stage.run(write(file, 0, &[1; 12_288]));
+        assert_eq!(stage.call(write(file, 12_288, b"x")).err(), Some(Errno::EDQUOT));
+        stage.run(allocate(file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 0, 4_096));
+        stage.run(write(file, 12_288, b"x"));
+    });
+}

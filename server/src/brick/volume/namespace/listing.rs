@@ -5,6 +5,7 @@ use super::lookup;
 use crate::brick::records::effect::Place;
 use crate::brick::set::Stop;
 use crate::brick::set::leases::recalls;
+use crate::brick::set::quotas::outside_names;
 use crate::brick::store::NameReader;
 use crate::brick::volume::replication::leaseless_reads;
 use crate::brick::volume::{Ask, State, Volume, done};
@@ -280,6 +281,7 @@ fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> R
     };
     let meta = meta.filter(|meta| meta.kind != Kind::Directory || meta.home == set);
     let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
+    outside_names::note_seen(engine, &parent, &meta.gfid);
     // While the names of a file are moving, neither set has its link count.
     let is_moving = engine.transit().may_have_left(&meta.gfid) || engine.held().brings(&meta.gfid);
     let attr = if plus && !is_moving { engine.store().attr(&meta.gfid).ok() } else { None };
