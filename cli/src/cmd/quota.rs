@@ -42,6 +42,13 @@ pub fn run(global: &Global, door: &Door, Quota { name, command }: &Quota) -> any
         QuotaCommand::Remove { path } => {
             ask(QuotaOrder::Remove { path: path.clone() })?;
             print_done(global, &format!("The quota of '{}' is removed.", shorten(path)))?;
+            let left = ask(QuotaOrder::List { paths: vec![path.clone()] }).unwrap_or_default();
+            if left.quotas.iter().any(|row| row.limits != Limits::default()) {
+                let path = shorten(path);
+                eprintln!(
+                    "brickctl: warning: '{path}' has another quota, which stays: see 'brickctl volume quota {name} list'"
+                );
+            }
         }
         QuotaCommand::Enable => {
             ask(QuotaOrder::List { paths: Vec::new() })?;

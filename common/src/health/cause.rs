@@ -91,6 +91,9 @@ causes! {
         "keep the other bricks of its set until the images are healed, which 'brickctl volume jobs VOLUME' shows; \
          during an upgrade, finish that first";
     SnapshotLost, "snapshot-lost", Damaged, "nothing can bring it back: run 'brickctl snapshot delete VOLUME NAME'";
+    QuotaLost, "quota-lost", Degraded,
+        "if the directory was moved, set the limits on its new path; then run 'brickctl volume quota VOLUME remove PATH' \
+         with the old path";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";

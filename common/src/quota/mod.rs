@@ -291,6 +291,23 @@ impl Quotas {
         Ok(())
     }
 
+    /// Whether `reattach` can give a directory a quota.
+    pub fn has_room_for(&self, dir: Gfid) -> bool {
+        self.all.len() < QUOTAS_MAX && self.all.values().all(|quota| quota.root != dir || quota.is_removed)
+    }
+
+    /// Replaces a quota whose directory is gone by one with the same limits on `dir`, which lies in the project `parent`.
+    pub fn reattach(&mut self, lost: Project, dir: ObjectRef, parent: Project) -> Result<(), QuotaRefusal> {
+        let old = self.all.get(&lost).filter(|old| !old.is_removed && self.has_room_for(dir.gfid));
+        let old = old.ok_or(QuotaRefusal::Outdated)?.clone();
+        // The old number may live on in files that are open or have other names.
+        let mut numbers = (lost..=Project::MAX).chain(1..lost);
+        let project = numbers.find(|it| !self.all.contains_key(it)).ok_or(QuotaRefusal::TooMany)?;
+        self.set(project, Quota { root: dir.gfid, home: dir.home, parent, stage: Stage::Waiting, ..old })?;
+        self.remove(lost);
+        Ok(())
+    }
+
     fn advance(&mut self, step: u64) -> Result<(), QuotaRefusal> {
         self.step = (step == self.step).then_some(step + 1).ok_or(QuotaRefusal::Outdated)?;
         Ok(())

@@ -75,3 +75,18 @@ fn no_round_is_left_when_the_only_quota_is_removed_before_its_round_begins() {
     assert_eq!(quotas.apply(&QuotaAction::Begin { step: 0 }), Err(QuotaRefusal::Outdated));
     assert!(!quotas.needs_round());
 }
+
+#[test]
+fn a_late_reattachment_does_not_undo_what_the_operator_has_done() {
+    let (mut quotas, dir) = (Quotas::default(), |byte| ObjectRef { gfid: Gfid([byte; 16]), home: SetId(0) });
+    set(&mut quotas, 1, 0, Some(100), None);
+    set(&mut quotas, 2, 0, Some(200), None);
+    run_round(&mut quotas, &[]);
+    assert_eq!(quotas.reattach(1, dir(2), 0), Err(QuotaRefusal::Outdated));
+    quotas.apply(&QuotaAction::Remove { project: 2 }).unwrap();
+    assert_eq!(quotas.reattach(2, dir(9), 0), Err(QuotaRefusal::Outdated));
+    quotas.reattach(1, dir(9), 0).unwrap();
+    assert_eq!(quotas.reattach(1, dir(8), 0), Err(QuotaRefusal::Outdated));
+    run_round(&mut quotas, &[]);
+    assert!(quotas.all.values().map(|it| (it.directory(), it.limits.bytes)).eq([(dir(9), Some(100))]));
+}

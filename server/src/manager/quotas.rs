@@ -10,6 +10,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::quota::report::{QuotaOrder, QuotaReport, QuotaRow, QuotaState};
 use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, QuotaAction, Quotas};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::shorten;
 
 /// A path as quotas store and show it.
@@ -45,6 +46,17 @@ fn find_quota(manager: &Manager, volume: &VolumeState, path: &str) -> Option<Pro
     matching.max_by_key(|(_, quota)| (!quota.is_removed, Some(quota.root) == root)).map(|(project, _)| *project)
 }
 
+/// A quota that was set under this path, and whose directory is gone.
+fn find_dangling(manager: &Manager, volume: &VolumeState, path: &str) -> Option<Project> {
+    let (mut named, path) = (volume.quotas.clone(), normalise(path));
+    named.all.retain(|_, quota| quota.path == path);
+    if named.all.is_empty() {
+        return None;
+    }
+    let report = manager.bricks.host().quota_report(volume.map.id, named.clone(), true).ok()?;
+    named.all.into_keys().zip(report.quotas).find(|(_, row)| row.state == QuotaState::Dangling).map(|it| it.0)
+}
+
 fn no_quota(name: &str, path: &str) -> String {
     format!("'{}' has no quota: see 'brickctl volume quota {name} list'", shorten(path))
 }
@@ -70,11 +82,21 @@ pub(super) fn change(manager: &Manager, id: CommandId, name: &str, order: &Quota
                 "the path of a quota can have {PATH_MAX_BYTES} bytes: use a shorter one"
             );
             let (dir, parent) = find_directory(manager, &volume, path)?;
+            if manager.state()?.cluster_version >= CLUSTER_VERSION_0_4
+                && volume.quotas.has_room_for(dir.gfid)
+                && let Some(lost) = find_dangling(manager, &volume, path)
+            {
+                let reattach =
+                    Command::ReattachQuota { volume: volume.map.id, lost, root: dir.gfid, home: dir.home, parent };
+                // It is refused if the volume has just done the same.
+                manager.command(rand::random(), reattach).ok();
+            }
             let project = rand::random::<Project>().max(1);
             QuotaAction::Set { project, root: dir.gfid, home: dir.home, path: normalise(path), parent, limits: *limits }
         }
         QuotaOrder::Remove { path } => {
-            QuotaAction::Remove { project: find_quota(manager, &volume, path).with_context(|| no_quota(name, path))? }
+            let found = find_dangling(manager, &volume, path).or_else(|| find_quota(manager, &volume, path));
+            QuotaAction::Remove { project: found.with_context(|| no_quota(name, path))? }
         }
         QuotaOrder::List { .. } => return Ok(()),
     };

@@ -169,6 +169,19 @@ pub enum Command {
         /// The change.
         action: crate::quota::QuotaAction,
     },
+    /// Passes the limits of a quota whose directory is gone to the directory that has its path now.
+    ReattachQuota {
+        /// The volume.
+        volume: VolumeId,
+        /// The quota.
+        lost: crate::quota::Project,
+        /// The new directory.
+        root: crate::ids::Gfid,
+        /// Its home.
+        home: crate::ids::SetId,
+        /// The quota that encloses it.
+        parent: crate::quota::Project,
+    },
     /// A change of a volume's snapshots.
     Snapshot {
         /// The volume.
@@ -199,6 +212,7 @@ impl Command {
     pub fn needs_version(&self) -> u32 {
         match self {
             Command::AddScraper(_) | Command::RotateCa(_) => crate::versions::CLUSTER_VERSION_0_3,
+            Command::ReattachQuota { .. } => crate::versions::CLUSTER_VERSION_0_4,
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
@@ -256,6 +270,10 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::ResetOption { name, key } => volume::reset_option(&mut next, name, key.as_deref())?,
         Command::Scrub { name, action, seen, now_ms } => volume::scrub(&mut next, name, *action, *seen, *now_ms)?,
         Command::Quota { volume, action } => volume::by_id_mut(&mut next, *volume)?.quotas.apply(action)?,
+        Command::ReattachQuota { volume, lost, root, home, parent } => {
+            let dir = crate::fop::ObjectRef { gfid: *root, home: *home };
+            volume::by_id_mut(&mut next, *volume)?.quotas.reattach(*lost, dir, *parent)?;
+        }
         Command::Snapshot { volume, action, now_ms } => snapshot::apply(&mut next, *volume, action, *now_ms)?,
         Command::RenameNode { node, name } => node::rename(&mut next, *node, name)?,
         Command::AddToken(add) => token::add(&mut next, add)?,

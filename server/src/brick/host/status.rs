@@ -1,5 +1,6 @@
 //! What a node reports of each of its bricks.
 
+use crate::brick::set::quotas::lost;
 use crate::brick::set::replication::status::describe;
 use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::SetMap;
@@ -18,6 +19,7 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot) -> Option<Br
             status = describe(engine, status);
             status.jobs = engine.jobs().list();
             status.faults.extend(status.jobs.iter().filter_map(JobStatus::fault));
+            status.set_faults.extend(lost::faults(engine));
         }
         Slot::Failed(reason) => status.take_offline(Fault::new(Cause::NotServed, reason)),
         Slot::Elsewhere => return None,

@@ -269,6 +269,7 @@ pub async fn run(process: Arc<Process>) {
         state.iter().for_each(|state| drop(collect_garbage(state, node)));
     });
     every(&process, 1_000, async |server| quotas::tick_usage(&server.volume));
+    every(&process, 1_000, async |server| quotas::watch::run(&server.volume, &server.ways.propose).await);
     every(&process, 1_000, move |Server { volume, ways, .. }| async move {
         upkeep::tick_clients(&volume);
         upkeep::open_bricks(&volume, node, &ways, true);

@@ -6,11 +6,13 @@
 //! | `allowance` | how much the set may add to one quota before it has to ask the other sets |
 //! | `tags` | the rule that keeps renames within a quota, and the steps that give objects their project |
 //! | `listings` | the directories that are being tagged |
+//! | `lost` | the quotas whose directories are gone |
 //! | `outside_names` | files that have hard links outside their quota |
 
 mod allowance;
 pub mod limits;
 pub mod listings;
+pub mod lost;
 pub mod outside_names;
 pub mod tags;
 
@@ -34,6 +36,7 @@ pub(super) struct QuotaState {
     limits: limits::State,
     queue: tags::Queue,
     listings: listings::Listings,
+    watch: lost::Watch,
     suspects: outside_names::Suspects,
 }
 

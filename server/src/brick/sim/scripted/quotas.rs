@@ -2,6 +2,7 @@
 
 use super::support::*;
 use crate::brick::records::stripe_record::{Intent, Record};
+use crate::brick::set::quotas::lost;
 use crate::brick::sim::manager;
 use crate::brick::volume::quotas::calls::{Call, Reply};
 use crate::brick::volume::stripes::pieces::Action;
@@ -424,5 +425,41 @@ fn a_sparse_file_that_is_tagged_counts_its_data_and_only_its_holes_need_room() {
         assert_eq!(stage.call(write(file, 12_288, b"x")).err(), Some(Errno::EDQUOT));
         stage.run(allocate(file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE, 0, 4_096));
         stage.run(write(file, 12_288, b"x"));
+    });
+}
+
+#[test]
+fn a_lost_limit_is_reported_after_a_restart_and_returns_with_its_path() {
+    play(volume(2, 1), |stage| {
+        let entry = stage.name(ROOT, 1);
+        let (dir, limits) = (stage.mkdir(entry), Limits { bytes: Some(4_096), inodes: None });
+        // The quota is not in the first turn of the watch.
+        for project in [1, 2] {
+            set_quota(stage, project, stage.mkdir(stage.name(ROOT, 0)), Some(MIB), None);
+        }
+        let path = format!("/{}", entry.1);
+        stage.command(manager::quota(QuotaAction::Set {
+            project: 3,
+            root: dir.gfid,
+            home: dir.home,
+            path,
+            parent: 0,
+            limits,
+        }));
+        stage.rest();
+        let reported = || {
+            stage.process(0).server().and_then(|it| it.volume.lock().brick(SetId(0)).map(|it| lost::faults(it).len()))
+        };
+        stage.kill(1);
+        stage.sleep(5_000);
+        assert_eq!(reported(), Some(0));
+        stage.boot(1);
+        stage.run(rmdir(entry));
+        stage.restart(0);
+        stage.until(|| reported() == Some(1));
+        let file = stage.create((stage.mkdir(entry), "file"));
+        stage.until(|| reported() == Some(0));
+        stage.rest();
+        assert_eq!(stage.call(write(file, 0, &[1; 8_192])).err(), Some(Errno::EDQUOT));
     });
 }

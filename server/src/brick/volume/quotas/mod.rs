@@ -7,11 +7,13 @@
 //! | `round` | gives existing objects their projects |
 //! | `calls` | what sets ask each other for both |
 //! | `recount` | counts a brick's usage again |
+//! | `watch` | finds the quotas whose directories are gone |
 
 pub mod calls;
 mod recount;
 pub mod round;
 pub mod surveys;
+pub mod watch;
 
 use super::{PeerCall, PeerReply, Volume};
 use crate::brick::set::Stop;
