@@ -39,3 +39,16 @@ pub fn describe_drained(sets: &[DrainedSet]) -> String {
     };
     sets.iter().map(line).collect()
 }
+
+/// A line for each removed set that a restore has brought back.
+pub fn describe_rejoined(before: &[DrainedSet], after: &[DrainedSet]) -> String {
+    let rejoined = before.iter().filter(|old| old.snapshots > 0 && after.iter().all(|it| it.set != old.set));
+    let line = |it: &DrainedSet| {
+        format!(
+            "Set {} ({}) is part of the volume again, until you repeat remove-brick.\n",
+            it.set,
+            it.bricks.join(" ")
+        )
+    };
+    rejoined.map(line).collect()
+}

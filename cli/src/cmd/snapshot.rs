@@ -5,7 +5,7 @@ use crate::args::{Format, Global, SnapshotCommand};
 use crate::cmd::all_volumes;
 use crate::door::Door;
 use crate::output::{confirm, confirm_on_terminal, print_done, print_json, table, write_out};
-use crate::snapshot_text::describe_drained;
+use crate::snapshot_text::{describe_drained, describe_rejoined};
 use crate::{Outcome, clock, playground, progress};
 use anyhow::{bail, ensure};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
@@ -51,16 +51,20 @@ pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome
         SnapshotCommand::Restore { volume, name } => {
             let (shown, snapshot) = (shorten(volume), shorten(name));
             confirm(global, &format!("Volume '{shown}' will lose all changes since snapshot '{snapshot}'. Continue?"))?;
-            let last_restore = || ask(volume, SnapshotOrder::List {}).map(|report| report.last_restore);
-            let before = last_restore()?;
+            let before = ask(volume, SnapshotOrder::List {})?;
             finish(volume, name, SnapshotOrder::Restore { name: name.clone() })?;
-            ensure!(last_restore()? != before, "the restore was cancelled, and volume '{volume}' keeps its contents");
+            let after = ask(volume, SnapshotOrder::List {})?;
+            ensure!(
+                after.last_restore != before.last_restore,
+                "the restore was cancelled, and volume '{volume}' keeps its contents"
+            );
+            let rejoined = describe_rejoined(&before.drained, &after.drained);
             let previous =
                 format!("The bricks keep its previous contents until 'brickctl snapshot drop-previous {volume}'.");
             print_done(
                 global,
                 &format!(
-                    "Volume '{volume}' is restored: start it, mount it again, and make a new cluster backup.\n{previous}"
+                    "Volume '{volume}' is restored: start it, mount it again, and make a new cluster backup.\n{rejoined}{previous}"
                 ),
             )?;
         }

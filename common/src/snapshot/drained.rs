@@ -113,13 +113,19 @@ pub(crate) fn forget(map: &mut VolumeMap, brick: BrickId) {
 }
 
 /// The volume in which the drained sets of a snapshot are live again, as its restore needs them.
-pub fn rejoined(volume: &VolumeState, snapshot: &Snapshot) -> VolumeState {
+pub(crate) fn rejoined(volume: &VolumeState, snapshot: &Snapshot) -> VolumeState {
     let is_needed = |set: &SetMap| snapshot.sets().any(|id| id == set.id);
     let (needed, others): (Vec<_>, Vec<_>) = volume.map.drained_sets().into_iter().partition(is_needed);
     let (mut volume, least) = (volume.clone(), volume.map.live_sets().find_map(|set| set.least));
     needed.into_iter().for_each(|set| put(&mut volume.map, SetMap { least, ..set }));
     volume.map.set_internal(KEY, &others);
     volume
+}
+
+/// The volume with all sets that take part in the restore in progress.
+pub fn for_restore(volume: &VolumeState) -> VolumeState {
+    let snapshot = volume.snapshots.restoring.as_ref().and_then(|restore| volume.snapshots.find(&restore.name));
+    snapshot.map_or_else(|| volume.clone(), |snapshot| rejoined(volume, snapshot))
 }
 
 /// One fault for each drained brick that snapshots need and that is unavailable.

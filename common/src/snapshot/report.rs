@@ -123,10 +123,11 @@ impl From<&VolumeState> for SnapshotReport {
             copies: it.sets().map(|set| it.copies(&map, set).count()).min().unwrap_or(0),
             mounted: it.servers.is_some(),
         };
+        let bricks = || map.sets.iter().flat_map(|set| &set.members);
         let pending =
-            volume.members().filter(|it| snapshots.restoring.iter().any(|restore| restore.pending.contains(&it.brick)));
+            bricks().filter(|it| snapshots.restoring.iter().any(|restore| restore.pending.contains(&it.brick)));
         let waits_for: Vec<String> = pending.map(|member| format!("{}:{}", member.node_name, member.path)).collect();
-        let percent = 100 - (waits_for.len() * 100).div_ceil(volume.members().count().max(1)) as u8;
+        let percent = 100 - (waits_for.len() * 100).div_ceil(bricks().count().max(1)) as u8;
         SnapshotReport {
             snapshots: snapshots.all.iter().map(row).collect(),
             creating: snapshots.creating.as_ref().map(|it| Work { name: it.name.clone(), percent: it.percent }),

@@ -120,6 +120,10 @@ pub enum SnapshotRefusal {
         "the removed brick {1} still serves snapshots of volume '{0}': wait until they have expired, or give up its images with 'brickctl snapshot drop-brick {0} {1}'"
     )]
     Drained(String, String),
+    #[error(
+        "snapshot '{0}' needs the removed set {1}, whose number of bricks is not the volume's replica count: mount the snapshot and copy the files"
+    )]
+    CannotRejoin(String, SetId),
     #[error("the volume's snapshots or sets have changed meanwhile")]
     Outdated,
 }

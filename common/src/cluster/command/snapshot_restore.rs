@@ -13,7 +13,7 @@ use crate::cluster::map::{SetMap, VolumeMap};
 use crate::cluster::state::VolumeState;
 use crate::ids::{BrickId, VolumeId};
 use crate::membership::left::note_left;
-use crate::snapshot::{Restore, Snapshot, derive_id};
+use crate::snapshot::{Restore, Snapshot, derive_id, drained};
 use crate::versions::CLUSTER_VERSION_0_4;
 use std::collections::BTreeSet;
 
@@ -40,7 +40,7 @@ fn sources(map: &VolumeMap, snapshot: &Snapshot, set: &SetMap) -> Vec<BrickId> {
 
 /// The sources of a set that the restore in progress cannot restore without the `absent` and the skipped bricks.
 pub fn lacking_sources(volume: &VolumeState, absent: &BTreeSet<BrickId>) -> Option<Vec<BrickId>> {
-    let (map, restore) = (&volume.map, volume.snapshots.restoring.as_ref()?);
+    let (map, restore) = (&drained::for_restore(volume).map, volume.snapshots.restoring.as_ref()?);
     let (snapshot, absent) = (volume.snapshots.find(&restore.name)?, absent | &skipped(map));
     let is_lacking = |brick: &BrickId| absent.contains(brick) && restore.pending.contains(brick);
     map.live_sets().map(|set| sources(map, snapshot, set)).find(|bricks| bricks.iter().all(is_lacking))
@@ -64,8 +64,15 @@ pub(super) fn finish_if_ready(volume: &mut VolumeState, version: u32, now_ms: u6
         volume.snapshots.fail("a set has lost its image meanwhile", now_ms);
         return Ok(());
     }
+    *volume = drained::for_restore(volume);
     volume.snapshots.restoring = None;
     restore(volume, &find(volume, &name)?.clone(), (number, &pending), now_ms);
+    // A set has no slots if it was being drained, or had been removed, at the time of the snapshot.
+    let lacks_slots = |set: &SetMap| volume.map.layout.runs.iter().all(|(_, owner)| *owner != set.id);
+    if version >= CLUSTER_VERSION_0_4 && volume.map.layout_change().is_none() && volume.map.live_sets().any(lacks_slots)
+    {
+        elastic::begin_change(&mut volume.map);
+    }
     volume.map.set_internal(SKIPPED, &BTreeSet::<BrickId>::new());
     if !pending.is_empty() {
         volume.map.set_internal(MISSED, &Some(number));
@@ -80,15 +87,20 @@ pub(super) fn is_changing(map: &VolumeMap) -> bool {
 
 pub(super) fn begin_restore(volume: &mut VolumeState, name: &str, now_ms: u64) -> Result<(), SnapshotRefusal> {
     let (snapshot, own_name) = (find(volume, name)?, volume.map.name.clone());
+    let restored = drained::rejoined(volume, snapshot);
     match () {
         () if volume.started => return Err(SnapshotRefusal::Started(own_name)),
         () if volume.snapshots.working_on().is_some() => return Err(SnapshotRefusal::Busy(own_name)),
         () if is_changing(&volume.map) => return Err(SnapshotRefusal::Changing(own_name)),
-        () if !snapshot.is_safe(&volume.map) => return Err(SnapshotRefusal::Incomplete(name.to_owned())),
+        () if !snapshot.is_safe(&restored.map) => return Err(SnapshotRefusal::Incomplete(name.to_owned())),
         () => {}
     }
+    let is_unfit = |set: &&SetMap| volume.map.is_retired(set.id) && set.members.len() != usize::from(volume.replica);
+    if let Some(set) = restored.map.live_sets().find(is_unfit) {
+        return Err(SnapshotRefusal::CannotRejoin(name.to_owned(), set.id));
+    }
     volume.map.set_internal(SKIPPED, &BTreeSet::<BrickId>::new());
-    let pending = volume.members().map(|member| member.brick).collect();
+    let pending = restored.members().map(|member| member.brick).collect();
     let snapshots = &mut volume.snapshots;
     let number = snapshots.next_number(now_ms);
     (snapshots.restoring, snapshots.failure) = (Some(Restore { number, name: name.to_owned(), pending }), None);
@@ -118,6 +130,8 @@ fn restore(volume: &mut VolumeState, snapshot: &Snapshot, (number, absent): (u64
         *set = next;
     }
     let holders = snapshots.all.iter_mut().flat_map(|snapshot| snapshot.holders.iter_mut().flatten());
+    let drained = map.drained_sets();
+    let holders = holders.filter(|(brick, _)| drained.iter().all(|set| set.member(*brick).is_none()));
     holders.for_each(|(_, incarnation)| *incarnation += u64::from(*incarnation > 0));
     (map.id, map.root_home) = (VolumeId(derive_id(map.id.0, number)), snapshot.root_home);
     map.layout.runs.clone_from(&snapshot.layout.runs);

@@ -117,3 +117,12 @@ fn a_dead_set_is_given_up_with_its_images() {
     resize(&mut cluster, ResizeAction::Force { leaving: [SetId(1)].into(), weights: vec![1; 2] });
     assert_eq!(copies(&cluster), [0]);
 }
+
+#[test]
+fn a_set_that_lacks_a_brick_does_not_rejoin() {
+    let mut cluster = shrunk(2);
+    cluster.run(Command::StopVolume { name: "v".into() }).unwrap();
+    cluster.act(SnapshotAction::DropBrick { brick: BrickId([2; 16]) }).unwrap();
+    let refusal = cluster.act(SnapshotAction::Restore { name: "before".into() }).unwrap_err().to_string();
+    assert!(refusal.contains("needs the removed set 1"), "{refusal}");
+}

@@ -10,7 +10,7 @@ use brickfs_common::cluster::command::snapshot_restore::{lacking_sources, skippe
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{BrickId, VolumeId};
-use brickfs_common::snapshot::Restore;
+use brickfs_common::snapshot::{Restore, drained};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use futures::executor::block_on;
 use std::collections::{BTreeSet, HashMap};
@@ -37,6 +37,7 @@ async fn send(node: &Arc<Node>, volume: &VolumeState, action: SnapshotAction) {
 
 /// Prepares the new contents of this node's bricks. It waits for disks.
 pub(super) fn stage(node: &Arc<Node>, bricks: &Bricks, volume: &VolumeState, restore: &Restore) {
+    let volume = &drained::for_restore(volume);
     let (number, awaited) = (restore.number, &restore.pending - &skipped(&volume.map));
     // The volume and the snapshot have to be closed here.
     node.state().iter().for_each(|state| bricks.follow(state));
@@ -94,6 +95,7 @@ fn way_out(
     restore: &Restore,
     worked: Duration,
 ) -> Option<(Duration, Vec<SnapshotAction>)> {
+    let volume = &drained::for_restore(volume);
     let (number, awaited) = (restore.number, &restore.pending - &skipped(&volume.map));
     let away: Vec<&MemberMap> =
         volume.members().filter(|it| awaited.contains(&it.brick) && node.peers.is_known_away(it.node)).collect();

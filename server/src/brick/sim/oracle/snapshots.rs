@@ -11,6 +11,7 @@ use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::command::snapshot_restore::lacking_sources;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::snapshot::Snapshot;
+use brickfs_common::snapshot::drained;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ pub fn check_images(cluster: &Cluster, snapshot: &Snapshot) {
     let damaged_pages: Vec<_> = cluster.nodes.iter().flat_map(|node| node.disks.lock().corrupted.clone()).collect();
     for set in snapshot.sets() {
         let (mut first, mut findings) = (None, Vec::new());
-        for member in snapshot.copies(&map, set) {
+        for member in snapshot.copies(&map.with_drained(), set) {
             let disks = cluster.nodes[node_index(member.node)].disks.lock();
             let Some(fs) = disks.image(set, snapshot.number) else {
                 findings.push(format!("{} has no image", member.path));
@@ -58,7 +59,7 @@ pub fn restore(cluster: &Arc<Cluster>, name: &str) {
     cluster.nodes.iter().for_each(Node::kill);
     command(Command::StopVolume { name: VOLUME_NAME.into() });
     command(manager::snapshot(cluster, SnapshotAction::Restore { name: name.to_owned() }));
-    let (volume, now) = (cluster.manager.volume(), cluster.clock.now());
+    let (volume, now) = (drained::for_restore(&cluster.manager.volume()), cluster.clock.now());
     let restore = volume.snapshots.restoring.as_ref().unwrap();
     for (set, member) in volume.map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member))) {
         let node = &cluster.nodes[node_index(member.node)];

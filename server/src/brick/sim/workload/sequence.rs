@@ -10,7 +10,6 @@ use crate::brick::sim::fops::{NEW_FILE, make};
 use crate::brick::sim::manager::{self, BLOCK_BYTES};
 use crate::brick::sim::oracle::snapshots::check_images;
 use crate::brick::sim::process::node_index;
-use crate::brick::sim::scenario::Resizing;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
@@ -61,10 +60,7 @@ impl<'a> Sequence<'a> {
         for name in ["first", "second"].into_iter().filter(|_| cluster.scenario.has_snapshots) {
             sleep(cluster.up_to(PHASE_MS / 2)).await;
             self.take(client, name).await.unwrap_or_else(|finding| cluster.fail(finding));
-            // A snapshot keeps a set from being removed.
-            let is_in_the_way =
-                cluster.scenario.resizing == Resizing::Replace && !cluster.manager.map().1.sets[0].is_retired();
-            if is_in_the_way || cluster.is_one_in(5) {
+            if cluster.is_one_in(5) {
                 manager::commit(cluster, manager::snapshot(cluster, SnapshotAction::Delete { name: name.into() }))
                     .await;
                 self.newest.borrow_mut().take_if(|(snapshot, _)| snapshot.name == name);
@@ -124,7 +120,8 @@ impl<'a> Sequence<'a> {
     fn read_image(&self, snapshot: &Snapshot, file: &File, offset: u64) -> u32 {
         let (map, (piece, offset)) = (self.cluster.manager.map().1, file.locate(offset));
         let read = |set| {
-            let disks = self.cluster.nodes[node_index(snapshot.copies(&map, set).next()?.node)].disks.lock();
+            let disks =
+                self.cluster.nodes[node_index(snapshot.copies(&map.with_drained(), set).next()?.node)].disks.lock();
             let fs = disks.image(set, snapshot.number)?;
             let inode = fs.inodes.get(&piece.gfid).filter(|it| it.meta.home == set && fs.has_file(&piece.gfid))?;
             Some(disks.content(inode.number).read(offset, 4))
