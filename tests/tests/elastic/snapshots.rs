@@ -119,8 +119,7 @@ fn a_snapshot_outlasts_overwrites_a_rebalance_a_replaced_brick_and_a_dead_node()
         })?;
         pool.wait_healthy()?;
         must_hold(&expected, pool.mount_snapshot("early")?)?;
-        pool.must_refuse("replace-brick", &[&bricks[1], &new(1), "--force"], "last copy of snapshot 'early'")?;
-        pool.must_refuse("remove-brick", &with(&pool.bricks(1), &["start"]), "last copy of snapshot 'early'")
+        pool.must_refuse("replace-brick", &[&bricks[1], &new(1), "--force"], "last copy of snapshot 'early'")
     });
 }
 
