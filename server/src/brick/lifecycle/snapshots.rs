@@ -3,7 +3,9 @@
 
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::format::BrickIdentity;
+use crate::brick::store::images::reservations::Reservations;
 use crate::brick::store::images::{self, swap};
+use crate::brick::store::posix::copies::clone::TreeClone;
 use crate::brick::store::renew::find_brick;
 use crate::brick::store::{BrickStore as _, Space, format, fs};
 use anyhow::{Context as _, ensure};
@@ -117,14 +119,23 @@ pub fn stage_restore(
     let has_checksums = image.as_ref().is_some_and(|image| image.checksums().is_on());
     let mut clone = images::create(&copy, &identity, now, has_checksums)?;
     if let Some(mut image) = image {
-        for _ in 0..2 {
+        if snapshot.copies(map, set.id).count() == 1 {
+            clone.keep_damaged_records();
+        }
+        let reserved = Reservations::load(&image.path);
+        let mut run_pass = |clone: &mut TreeClone| {
             while clone.step(&mut image)? {
                 ensure!(!is_cancelled(), "the restore was cancelled");
                 check_space(image.space()?)?;
             }
-            clone.last_error().inspect(|_| clone.begin_pass(KeySet::default()));
-        }
-        ensure!(!clone.step(&mut image)?, "its image is damaged: restore another snapshot");
+            Ok(())
+        };
+        run_pass(&mut clone)?;
+        clone.begin_pass(KeySet::default());
+        run_pass(&mut clone)?;
+        ensure!(clone.last_error().is_none(), "its image is damaged: restore another snapshot");
+        clone.begin_reserving(&reserved);
+        run_pass(&mut clone)?;
     }
     clone.finish()?;
     images::seal(&copy)?;

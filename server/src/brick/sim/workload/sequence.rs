@@ -19,8 +19,8 @@ use tokio::time::sleep;
 
 const NAMES: [&str; 4] = ["count0", "count1", "count2", "count3"];
 /// The reasons for which faults can make a snapshot fail.
-const EXCUSES: [&str; 6] =
-    [": try again", "does not answer", "no brick in sync", "damaged data", "cannot be copied (EIO)", "layout is being"];
+const EXCUSES: [&str; 5] =
+    [": try again", "does not answer", "no brick in sync", "cannot be copied (EIO)", "layout is being"];
 
 /// See the file's header.
 pub struct Sequence<'a> {

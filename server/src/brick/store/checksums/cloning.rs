@@ -49,6 +49,10 @@ impl Checksums {
             source.prefetch(gfid, &(at..end.min(at + STEP_PIECES)))?;
             let (run, run_end) = next_run(&mut source.lock(), (gfid, from), at..end, size)?;
             self.run(|ledger| store_run(ledger, (gfid, to), at..run_end, run))?;
+            let marked = source.with(|ledger| ledger.header.state.marks.within(gfid, at..run_end));
+            for pieces in marked.into_iter().flatten() {
+                self.with(|ledger| ledger.mark(gfid, pieces));
+            }
             at = run_end;
         }
         Ok(())

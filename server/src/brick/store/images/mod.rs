@@ -5,10 +5,12 @@
 //! | `btrfs` | makes an image of a subvolume |
 //! | `posix::copies::clone` | makes one of any other brick, file by file |
 //! | `held` | estimates the space that images take |
+//! | `reservations` | lists the space that its files had reserved |
 //! | `swap` | replaces a brick's contents with a restored copy |
 
 pub mod btrfs;
 pub mod held;
+pub mod reservations;
 pub mod swap;
 
 use crate::brick::store::Space;

@@ -72,6 +72,7 @@ pub(super) fn order(
         brick: member.path.clone().into(),
         identity: BrickIdentity { volume: VolumeId(derive_id(map.id.0, number)), ..identity },
         allows_copy: creation.allows_copy,
+        is_last_copy: set_map.successors(brick).next().is_none(),
         has_checksums: has_checksums(&map.options),
         reserve_percent: reserve_percent(&map.options),
         repairs: snapshots::stamp(engine).repairs,
@@ -137,6 +138,7 @@ struct Imaging {
     brick: PathBuf,
     identity: BrickIdentity,
     allows_copy: bool,
+    is_last_copy: bool,
     has_checksums: bool,
     reserve_percent: u8,
     /// The brick's count of repairs at the start. They are not among the changed keys.
@@ -162,6 +164,7 @@ impl Imaging {
         site.with(|engine| engine.disk().flusher())?().map_err(failed)?;
         let create = || images::create(&path, &self.identity, site.volume.world().now(), self.has_checksums);
         let mut clone = (!is_subvolume).then(create).transpose().map_err(failed)?;
+        clone.iter_mut().filter(|_| self.is_last_copy).for_each(TreeClone::keep_damaged_records);
         let epoch = self.follow(&mut clone).await?;
         let before = site.with(|engine| snapshots::stamp(engine))?;
         let checksums = site.with(|engine| engine.disk().checksums().clone())?;
@@ -182,14 +185,8 @@ impl Imaging {
     }
 
     fn check_brick(&self, shares_blocks: bool) -> Made<()> {
-        let (is_damaged, ledger, space) = self.site.with(|engine| {
-            let checksums = engine.disk().checksums();
-            (!checksums.damaged().is_empty(), checksums.status(), engine.disk().space().unwrap_or_default())
-        })?;
-        if is_damaged {
-            // Nothing would repair the image, and a subvolume's would serve the damaged bytes.
-            return Err(ImageState::Unfit("has damaged data: see 'brickctl volume scrub VOLUME status'".into()));
-        }
+        let (ledger, space) =
+            self.site.with(|engine| (engine.disk().checksums().status(), engine.disk().space().unwrap_or_default()))?;
         if !shares_blocks && !self.allows_copy {
             let used = space.total_bytes.saturating_sub(space.free_bytes);
             let bytes = if ledger.is_on && !ledger.is_rebuilding { used.min(ledger.data_bytes) } else { used };

@@ -1,6 +1,7 @@
 //! A clone has the checksums of its source, and so refuses the same data.
 
 use super::{Brick, FILE, REGION_BYTES, REGIONS, open};
+use crate::brick::sim::disk::content::Corruption::BadSector;
 use crate::brick::sim::disk::take_marks;
 use crate::brick::sim::rng::Rng;
 use crate::brick::store::checksums::{DAMAGED, PIECE_BYTES};
@@ -88,4 +89,17 @@ fn a_clone_whose_ledger_has_failed_cannot_be_finished() {
     checksums.lock().give_up(Errno::EIO);
     pass(&mut clone, &mut source, &[], |_| ());
     assert!(clone.finish().is_err());
+}
+
+#[test]
+fn a_clone_passes_a_bad_sector_and_knows_its_damage_without_a_read() {
+    let (mut source, (brick, mut clone)) = (Brick::with_file(0), begin());
+    source.rot(100);
+    assert_eq!(source.read(FILE, 0, 1), Err(DAMAGED));
+    source.disks.lock().corrupt(super::SET, FILE, 8192, BadSector);
+    pass(&mut clone, &mut source, &[], |_| ());
+    let mut brick = finish(brick, clone);
+    assert_eq!(brick.checksums().damaged(), [(FILE, 0..4096), (FILE, 8192..12_288)]);
+    let reads = [0, 4096, 8192, 12_288].map(|offset| brick.read(FILE, offset, 1));
+    assert_eq!(reads, [Err(DAMAGED), Ok(vec![1]), Err(DAMAGED), Ok(vec![1])]);
 }

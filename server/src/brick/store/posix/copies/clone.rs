@@ -1,37 +1,34 @@
-//! Makes a second brick equal to one that is in use, with the steps of a heal. File data is shared where the file system
-//! can do that, and copied elsewhere. Its checksums come from the source's ledger.
+//! Makes a second brick equal to one that is in use, with the steps of a heal. `clone_data` copies the file data.
 //!
 //! The first pass lists all objects and then all names. Each later pass takes the keys that have changed since the one
 //! before began. A step may fail because the source has moved on; its key then joins the next pass. After a pass during
 //! which the source has not changed, the two are equal.
 
+use super::clone_data::{self, DataCloner};
 use super::walk::all_data;
-use super::{PosixStore, object_in};
-use crate::brick::records::meta::HAS_CAPABILITY;
+use super::{PosixStore, object_in, place};
 use crate::brick::store::checksums::Checkpoint;
-use crate::brick::store::fs::{self, File};
+use crate::brick::store::format::DOT_DIR;
+use crate::brick::store::fs;
 use crate::brick::store::heal::HealStore as _;
-use crate::brick::store::posix::{errno, ranges};
+use crate::brick::store::images::reservations::Reservations;
+use crate::brick::store::posix::apply::unless;
+use crate::brick::store::posix::{ReadError, handle_path};
 use crate::brick::store::walker::{Area, Names, Walker};
 use crate::brick::store::{BrickStore, WritableStore as _};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::{Key, KeySet};
-use rustix::fs::{FallocateFlags, SeekFrom, Timespec, Timestamps};
+use rustix::fs::Mode;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
 /// Objects that are listed at once.
 const LISTED_AT_ONCE: usize = if cfg!(test) { 4 } else { 256 };
-/// Most data of one step. The file system locks the source meanwhile.
-const PIECE_BYTES: u64 = 16 << 20;
-/// Ranges are widened to this, because only whole blocks can be shared.
-const ALIGNMENT: u64 = 64 << 10;
 /// The time for hashing data of which the source had no checksums. The rest is hashed when the clone is in use.
 const HASH_BUDGET: Duration = Duration::from_millis(500);
-const CAPABILITY: &str = "security.capability";
 
 /// The brick that is copied.
 pub trait Source {
@@ -55,11 +52,13 @@ enum Task {
     Copy(Key),
     /// A name whose objects have just been fetched.
     Name(Key),
+    Reserve(Gfid, Range<u64>),
 }
 
 /// See the file's header.
 pub struct TreeClone {
     image: PosixStore,
+    data: DataCloner,
     tasks: VecDeque<Task>,
     failed: KeySet,
     last_error: Option<Errno>,
@@ -67,6 +66,9 @@ pub struct TreeClone {
     /// The objects and names, and the bytes, since `take_copied`.
     copied: (u64, u64),
     has_checksums: bool,
+    keeps_damaged_records: bool,
+    /// The file whose write-back this pass has started last.
+    written_back: Option<Gfid>,
 }
 
 impl TreeClone {
@@ -79,6 +81,7 @@ impl TreeClone {
         image.is_redoing = true;
         let tasks = [Task::Begin].into();
         Ok(TreeClone {
+            data: DataCloner::new(&image)?,
             image,
             tasks,
             failed: KeySet::default(),
@@ -86,11 +89,26 @@ impl TreeClone {
             progress: 0.0,
             copied: (0, 0),
             has_checksums,
+            keeps_damaged_records: false,
+            written_back: None,
         })
     }
 
-    /// Stores the checksums, after the last pass.
-    pub fn finish(self) -> anyhow::Result<()> {
+    /// Lets a file with damaged metadata become a name that gives EIO, instead of failing the pass. This is for a source
+    /// that no replica can stand in for.
+    pub fn keep_damaged_records(&mut self) {
+        self.keeps_damaged_records = true;
+    }
+
+    /// Begins a last pass that allocates the source's reservations and the `listed` ones.
+    pub fn begin_reserving(&mut self, listed: &Reservations) {
+        let found = self.data.take_reservations();
+        self.tasks.extend(found.iter().chain(listed.iter()).map(|(gfid, range)| Task::Reserve(gfid, range)));
+    }
+
+    /// Stores the checksums and the list of reservations, after the last pass.
+    pub fn finish(mut self) -> anyhow::Result<()> {
+        self.data.take_reservations().save(&self.image.path)?;
         if self.has_checksums {
             self.keep_up_checksums(HASH_BUDGET, Checkpoint::Complete);
             self.image.checksums.problem().map_or(Ok(()), |problem| Err(anyhow::anyhow!(problem)))?;
@@ -109,7 +127,7 @@ impl TreeClone {
     /// Begins another pass, once the last one has ended.
     pub fn begin_pass(&mut self, mut keys: KeySet) {
         std::mem::take(&mut self.failed).iter().for_each(|key| keys.insert(&key));
-        self.last_error = None;
+        (self.last_error, self.written_back) = (None, None);
         self.tasks.extend(keys.objects().map(Task::Copy).chain(keys.entries().map(Task::TakeOut)));
         self.tasks.extend(keys.entries().chain(keys.data()).map(Task::Copy));
     }
@@ -136,6 +154,11 @@ impl TreeClone {
             Some(Task::TakeOut(key)) => (key.clone(), self.image.take_out(&[key])),
             Some(Task::Copy(key)) => (key.clone(), self.copy(source, key, true)),
             Some(Task::Name(key)) => (key.clone(), self.copy(source, key, false)),
+            Some(Task::Reserve(gfid, range)) => {
+                let rest = clone_data::reserve(&mut self.image, &gfid, range)?;
+                self.prepend((!rest.is_empty()).then_some(Task::Reserve(gfid, rest)).into_iter());
+                return Ok(true);
+            }
             Some(listing) => return self.list(source, listing).map(|()| true),
         };
         match (done, &key) {
@@ -191,20 +214,19 @@ impl TreeClone {
                 let entries = names.into_iter().map(|name| Task::Copy(Key::Entry { parent, name }));
                 self.prepend(entries.chain([Task::ListNames(parent, listing)]));
             }
-            Task::TakeOut(_) | Task::Copy(_) | Task::Name(_) => {}
+            Task::TakeOut(_) | Task::Copy(_) | Task::Name(_) | Task::Reserve(..) => {}
         }
         Ok(())
     }
 
     fn copy(&mut self, source: &mut impl Source, key: Key, may_fetch: bool) -> Result<(), Errno> {
         if let Key::Data { gfid, start, end } = key {
-            return self.copy_data(
-                source,
-                gfid,
-                start - start % ALIGNMENT..end.div_ceil(ALIGNMENT).saturating_mul(ALIGNMENT),
-            );
+            return self.copy_data(source, gfid, start..end);
         }
-        let (_, content) = source.read(|store| store.read_key(&key, 0))?;
+        let content = match source.read(|store| store.read_key(&key, 0)) {
+            Err(Errno::EIO) if self.keeps_damaged_records => return self.copy_damaged(source, &key),
+            read => read?.1,
+        };
         match (&key, object_in(&content)) {
             (Key::Entry { parent, .. }, Some((gfid, _))) if may_fetch => {
                 let missing: Vec<Gfid> = [*parent, gfid].into_iter().filter(|it| self.image.lacks_object(it)).collect();
@@ -223,60 +245,46 @@ impl TreeClone {
         self.image.take_over(&key, &content)
     }
 
-    /// Copies the next piece of a range, and keeps the file's attributes.
-    fn copy_data(&mut self, source: &mut impl Source, gfid: Gfid, range: Range<u64>) -> Result<(), Errno> {
-        let Ok(meta) = self.image.meta(&gfid).map(|meta| (meta.kind == Kind::File).then_some(meta)) else {
-            return Ok(());
-        };
-        let (from, checksums) = source.read(|store| Ok((store.file_to_clone(&gfid)?, store.checksums().clone())))?;
-        let (Some(meta), Some(from)) = (meta, from) else { return Ok(()) };
-        let to = self.image.file(&gfid)?;
-        let stat = fs::fstat(&to).map_err(errno)?;
-        let end = range.end.min(stat.st_size as u64);
-        if range.start >= end {
-            return Ok(());
+    /// EIO unless the key is unreadable because a file's metadata is damaged. Its names get files without metadata.
+    fn copy_damaged(&mut self, source: &mut impl Source, key: &Key) -> Result<(), Errno> {
+        match key {
+            Key::Object { gfid } if self.image.lacks_object(gfid) => {
+                let handle =
+                    source.read(|store| Ok(store.path().join(DOT_DIR).join("handles").join(handle_path(gfid))))?;
+                let record = self.image.read_meta_at(handle.as_os_str().as_encoded_bytes());
+                matches!(record, Err(ReadError::Damaged(_))).then_some(()).ok_or(Errno::EIO)
+            }
+            Key::Entry { parent, name } if source.read(|store| store.peek_name(parent, name)) == Err(Errno::EPROTO) => {
+                let dir = place::any_dir(&mut self.image, parent)?.ok_or(Errno::EIO)?;
+                place::keeping_times(&mut self.image, &dir, |_| {
+                    unless(fs::mknodat(&dir, &name[..], Mode::empty()), rustix::io::Errno::EXIST)
+                })
+            }
+            _ => Err(Errno::EIO),
         }
-        let mut capability = [0; 64];
-        let has_capability = meta.flags & HAS_CAPABILITY != 0;
-        let length = has_capability.then(|| fs::fgetxattr(&to, CAPABILITY, &mut capability).ok()).flatten();
-        let next = self.copy_piece((&from, &to), range.start..end, stat.st_blocks > 0)?;
-        self.copied.1 += (next - range.start).min(PIECE_BYTES);
-        self.image.checksums.clone_range(&checksums, &gfid, (&from, &to), range.start..next)?;
-        length.map_or(Ok(()), |length| fs::fsetxattr(&to, CAPABILITY, &capability[..length])).map_err(errno)?;
-        let time = |tv_sec, nsec: u64| Timespec { tv_sec, tv_nsec: nsec as _ };
-        let (last_access, last_modification) =
-            (time(stat.st_atime, stat.st_atime_nsec), time(stat.st_mtime, stat.st_mtime_nsec));
-        fs::futimens(&to, &Timestamps { last_access, last_modification }).map_err(errno)?;
-        if next < end {
-            self.tasks.push_front(Task::Copy(Key::Data { gfid, start: next, end }));
-        }
-        Ok(())
     }
 
-    /// Copies the holes and data of up to `PIECE_BYTES` of data, and returns where to go on. That is aligned, or the end.
-    fn copy_piece(&self, (from, to): (&File, &File), range: Range<u64>, has_blocks: bool) -> Result<u64, Errno> {
-        let seek = |what| match self.image.disk.seek(from, what) {
-            Err(Errno::ENXIO) => Ok(u64::MAX),
-            found => found,
-        };
-        let (mut at, mut end) = (range.start, None);
-        while at < end.unwrap_or(range.end) {
-            let data = seek(SeekFrom::Data(at))?;
-            let end = *end.get_or_insert((data - data % ALIGNMENT).saturating_add(PIECE_BYTES).min(range.end));
-            if has_blocks && data > at {
-                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-                fs::fallocate(to, punch, at, data.min(end) - at).map_err(errno)?;
+    /// Copies the next piece of a range.
+    fn copy_data(&mut self, source: &mut impl Source, gfid: Gfid, range: Range<u64>) -> Result<(), Errno> {
+        match self.image.meta(&gfid) {
+            Ok(meta) if meta.kind == Kind::File => {}
+            Ok(_) | Err(Errno::ESTALE) => {
+                self.data.forget(gfid);
+                return Ok(());
             }
-            if data >= end {
-                break;
-            }
-            let length = self.image.disk.data_end(from, data..end)?.max(data + 1) - data;
-            match ranges::copy_range((from, data), (to, data), length)? {
-                // The source has been truncated, which the next pass learns.
-                0 => break,
-                copied => at = data + copied,
-            }
+            Err(error) => return Err(error),
         }
-        Ok(end.unwrap_or(range.end))
+        let (from, checksums) = source.read(|store| Ok((store.file_to_clone(&gfid)?, store.checksums().clone())))?;
+        let Some(from) = from else { return Ok(()) };
+        // Sharing a range waits for its dirty pages. The disk is faster if it gets those of all ranges at once.
+        if range.start > 0 && self.written_back.replace(gfid) != Some(gfid) {
+            fs::start_writeback(&from);
+        }
+        let (bytes, Range { start, end }) = self.data.copy(&mut self.image, (gfid, &*from, &checksums), range)?;
+        self.copied.1 += bytes;
+        if start < end {
+            self.tasks.push_front(Task::Copy(Key::Data { gfid, start, end }));
+        }
+        Ok(())
     }
 }

@@ -22,6 +22,7 @@
 
 mod aside;
 pub mod clone;
+pub mod clone_data;
 mod damage;
 mod data;
 pub(super) mod digest;
