@@ -6,7 +6,7 @@
 
 use super::clone_data::{self, DataCloner};
 use super::walk::all_data;
-use super::{PosixStore, object_in, place};
+use super::{PosixStore, clone_new, object_in, place};
 use crate::brick::store::checksums::Checkpoint;
 use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs;
@@ -66,6 +66,7 @@ pub struct TreeClone {
     /// The objects and names, and the bytes, since `take_copied`.
     copied: (u64, u64),
     has_checksums: bool,
+    starts_bare: bool,
     keeps_damaged_records: bool,
     /// The file whose write-back this pass has started last.
     written_back: Option<Gfid>,
@@ -82,6 +83,7 @@ impl TreeClone {
         let tasks = [Task::Begin].into();
         Ok(TreeClone {
             data: DataCloner::new(&image)?,
+            starts_bare: clone_new::starts_bare(&image),
             image,
             tasks,
             failed: KeySet::default(),
@@ -227,8 +229,13 @@ impl TreeClone {
             Err(Errno::EIO) if self.keeps_damaged_records => return self.copy_damaged(source, &key),
             read => read?.1,
         };
+        self.copied.0 += u64::from(may_fetch);
         match (&key, object_in(&content)) {
-            (Key::Entry { parent, .. }, Some((gfid, _))) if may_fetch => {
+            (Key::Entry { parent, name }, Some((gfid, _))) if may_fetch => {
+                // A file whose creation has failed may lack its metadata, and must not get a name.
+                if !self.failed.has_object(&gfid) && clone_new::link_file(&mut self.image, parent, name, &content)? {
+                    return Ok(());
+                }
                 let missing: Vec<Gfid> = [*parent, gfid].into_iter().filter(|it| self.image.lacks_object(it)).collect();
                 if !missing.is_empty() {
                     let objects = missing.into_iter().map(|gfid| Task::Copy(Key::Object { gfid }));
@@ -238,10 +245,12 @@ impl TreeClone {
             }
             (Key::Object { gfid }, Some((_, Kind::File))) if self.image.lacks_object(gfid) => {
                 self.tasks.push_front(Task::Copy(all_data(*gfid)));
+                if self.starts_bare && clone_new::create_file(&mut self.image, gfid, &content)? {
+                    return Ok(());
+                }
             }
             _ => {}
         }
-        self.copied.0 += 1;
         self.image.take_over(&key, &content)
     }
 
