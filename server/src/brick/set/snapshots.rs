@@ -18,6 +18,8 @@ use tokio::time::Instant;
 pub const HOLD_MAX: Duration = Duration::from_millis(4_500);
 /// An image is given up when this many keys have changed during one pass.
 const CHANGED_KEYS_MAX: usize = 4 << 20;
+/// With every so many changed ranges, further ones are noted in units of twice the size, so that they merge.
+const RANGES_PER_DOUBLING: usize = if cfg!(test) { 16 } else { 1 << 16 };
 
 /// Identifies one hold: the attempt's number, and a count within the attempt. Later ones are greater.
 pub type HoldId = (u64, u32);
@@ -79,6 +81,8 @@ pub enum ImageState {
     Interrupted,
     /// No snapshot can be taken, for this reason.
     Failed(String),
+    /// It copies recent changes, and has had so many setbacks (`convergence`). From cluster version 8.
+    Following(u32),
 }
 
 struct Image {
@@ -101,9 +105,15 @@ impl State {
     pub(super) fn note(&mut self, keys: &[Key]) {
         self.changes += u64::from(!keys.is_empty());
         let Some(Image { changed, .. }) = &mut self.image else { return };
-        changed.iter_mut().for_each(|changed| changed.extend(keys));
+        changed.iter_mut().for_each(|changed| keys.iter().for_each(|key| note_key(changed, key)));
         changed.take_if(|changed| self.changes.is_multiple_of(65_536) && changed.len() > CHANGED_KEYS_MAX);
     }
+}
+
+fn note_key(changed: &mut KeySet, key: &Key) {
+    let Key::Data { gfid, start, end } = *key else { return changed.insert(key) };
+    let unit = 4096u64 << (changed.counts().2.count / RANGES_PER_DOUBLING).min(20);
+    changed.insert(&Key::Data { gfid, start: start - start % unit, end: end.div_ceil(unit).saturating_mul(unit) });
 }
 
 /// The brick's stamp.
@@ -164,7 +174,7 @@ pub fn begin_image(set: &mut SetEngine, number: u64) {
 /// Records an image's state, and returns the newest order. `None` if another image has taken its place.
 pub fn report_image(set: &mut SetEngine, number: u64, state: ImageState) -> Option<Order> {
     let image = set.snapshots.image.as_mut().filter(|image| image.number == number)?;
-    if !matches!(state, ImageState::Preparing(_) | ImageState::Ready) {
+    if !matches!(state, ImageState::Preparing(_) | ImageState::Following(_) | ImageState::Ready) {
         image.changed = None;
     }
     image.state = state;
@@ -174,6 +184,12 @@ pub fn report_image(set: &mut SetEngine, number: u64, state: ImageState) -> Opti
 /// The keys that have changed since the last call. `None` if there were too many.
 pub fn take_changed(set: &mut SetEngine, number: u64) -> Option<KeySet> {
     set.snapshots.image.as_mut().filter(|image| image.number == number)?.changed.as_mut().map(std::mem::take)
+}
+
+/// The work that the changed keys mean for the image: one for each key, and one for each MiB.
+pub fn backlog(set: &SetEngine) -> u64 {
+    let changed = set.snapshots.image.as_ref().and_then(|image| image.changed.as_ref());
+    changed.map_or(0, |changed| (changed.len() as u64).saturating_add((changed.counts().2.bytes >> 20) as u64))
 }
 
 /// The rule.
@@ -194,5 +210,20 @@ impl Rule for SnapshotCut {
 
     fn note_change(&self, set: &mut SetEngine, change: &Change) {
         set.snapshots.note(change.keys());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickfs_common::ids::Gfid;
+
+    #[test]
+    fn scattered_writes_to_a_large_file_take_few_keys() {
+        let writes = (0..10_000u64).map(|nth| nth * 7_919 % 10_000 * 100_000);
+        let keys: Vec<Key> = writes.map(|start| Key::Data { gfid: Gfid::ROOT, start, end: start + 1 }).collect();
+        let mut changed = KeySet::default();
+        keys.iter().for_each(|key| note_key(&mut changed, key));
+        assert!(changed.len() < 20 * RANGES_PER_DOUBLING && keys.iter().all(|key| changed.overlaps(key)));
     }
 }

@@ -9,6 +9,7 @@
 //! The sets' timers only limit the pause. What makes the cut valid is that each set has the same stamp before and after
 //! all captures, and that the cluster still has the same epochs at the commit.
 
+use super::convergence::{THROTTLE_HOLD, TOO_FAST, Throttle};
 use super::{Call, Reply, ask, creation};
 use crate::brick::set::snapshots::{HOLD_MAX, HoldId, ImageState, Level, Order, Stamp};
 use crate::brick::volume::{Propose, Volume};
@@ -119,8 +120,10 @@ impl Job {
     }
 
     async fn attempt(&self) -> Result<(), Ended> {
-        for count in 0..HOLDS_MAX {
-            let ((map, bricks), id) = (self.prepare().await?, (self.number, count));
+        let mut id = (self.number, 0);
+        for _ in 0..HOLDS_MAX {
+            let (map, bricks) = self.prepare(&mut id).await?;
+            id.1 += 1;
             let held = self.drain(&map, id).await;
             let (at_ms, captured) = match &held {
                 Some(_) => (self.now_ms(), self.advance(&map, bricks, None).await),
@@ -183,9 +186,10 @@ impl Job {
         }
     }
 
-    /// Waits until all in-sync bricks are ready.
-    async fn prepare(&self) -> Result<(Arc<VolumeMap>, Bricks), Ended> {
+    /// Waits until all in-sync bricks are ready. `id` is that of the latest hold.
+    async fn prepare(&self, id: &mut HoldId) -> Result<(Arc<VolumeMap>, Bricks), Ended> {
         let (mut unblocked, mut reported) = (Instant::now(), (Instant::now(), 0));
+        let mut throttle = Throttle::default();
         loop {
             let map = self.map()?;
             let in_sync = |set: &SetMap| -> Bricks {
@@ -216,13 +220,43 @@ impl Job {
                 self.send(SnapshotAction::Progress { number: self.number, percent }).await;
                 reported = (Instant::now(), percent);
             }
-            self.rest(POLL_EVERY[1]).await;
+            // Slowing writers down is pointless while the cut has to wait for something else.
+            let is_near =
+                |state: &Option<ImageState>| matches!(state, Some(ImageState::Following(_) | ImageState::Ready));
+            if !states.iter().all(is_near) || map.layout_change().is_some() {
+                throttle = Throttle::default();
+                self.rest(POLL_EVERY[1]).await;
+                continue;
+            }
+            for ((set, member), state) in bricks.iter().zip(states) {
+                if matches!(state, Some(ImageState::Following(setbacks)) if !throttle.note(*set, member.brick, setbacks))
+                {
+                    return Err(Ended::Failed(format!("{} {TOO_FAST}", name_of(member))));
+                }
+            }
+            self.slow_down(&map, &throttle, id).await;
+        }
+    }
+
+    /// Holds the throttled sets once, if there are any, and then lets them run.
+    async fn slow_down(&self, map: &VolumeMap, throttle: &Throttle, id: &mut HoldId) {
+        let Some(gap) = throttle.gap() else { return self.rest(POLL_EVERY[1]).await };
+        id.1 += 1;
+        for (level, time) in [(Level::All, THROTTLE_HOLD), (Level::Released, gap)] {
+            let slowed: Vec<&SetMap> = map.live_sets().filter(|set| throttle.slows(set.id)).collect();
+            self.hold_sets(slowed, *id, level).await;
+            self.rest(time).await;
         }
     }
 
     /// Sets the level on all sets. Returns whether all are quiet, and their stamps; `None` if one has not answered.
     async fn hold(&self, map: &VolumeMap, id: HoldId, level: Level) -> Option<(bool, Vec<Stamp>)> {
-        let primaries = map.live_sets().filter_map(|set| Some((set.id, set.member(set.primary)?)));
+        let sets: Vec<&SetMap> = map.live_sets().collect();
+        self.hold_sets(sets, id, level).await
+    }
+
+    async fn hold_sets(&self, sets: Vec<&SetMap>, id: HoldId, level: Level) -> Option<(bool, Vec<Stamp>)> {
+        let primaries = sets.into_iter().filter_map(|set| Some((set.id, set.member(set.primary)?)));
         let asked: Vec<_> =
             primaries.map(|(set, primary)| ask(&self.volume, set, primary, Call::Hold(id, level))).collect();
         let (mut are_quiet, mut stamps) = (true, Vec::new());

@@ -1,11 +1,12 @@
 //! Makes the image of one brick on a thread of its own, following the coordinator's orders.
 //!
 //! ```text
-//! Preparing ──▶ Ready ── Capture ──▶ Captured ── Seal ──▶ Sealed
+//! Preparing ──▶ Following ◀──▶ Ready ── Capture ──▶ Captured ── Seal ──▶ Sealed
 //! ```
 //!
 //! A failure leaves its directory for `lifecycle::snapshots` to delete once the attempt is over.
 
+use super::convergence::{Passes, SETBACKS_MAX, TOO_FAST};
 use super::creation;
 use crate::brick::jobs::{Host, Job, JobKind};
 use crate::brick::set::snapshots::{self, ImageState, Order};
@@ -20,18 +21,19 @@ use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::size_text::size;
 use brickfs_common::snapshot::derive_id;
 use brickfs_common::snapshot::serving::{IMAGES_DIR, image_of};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::{has_checksums, reserve_percent};
 use futures::future::BoxFuture;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// An image is ready once a pass takes less than this, or less than the second time after several passes.
-const SHORT_PASS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(2)];
-const SEVERAL_PASSES: u32 = 5;
-const PASSES_MAX: u32 = 30;
-/// Steps between two looks at the orders and the free space.
-const STEPS_AT_ONCE: usize = 64;
+/// Most steps, and the longest time, between two looks at the orders.
+const STEPS_AT_ONCE: usize = if cfg!(test) { 64 } else { 1024 };
+const TIME_AT_ONCE: Duration = Duration::from_millis(50);
+/// The free space is checked whenever so many objects, or bytes, have been copied.
+const OBJECTS_PER_CHECK: u64 = 32;
+const BYTES_PER_CHECK: u64 = 1 << 20;
 /// The pause between those, and while waiting for an order.
 const PAUSE: Duration = Duration::from_millis(1);
 const POLL_EVERY: Duration = Duration::from_millis(5);
@@ -129,7 +131,7 @@ fn failed(error: impl Into<anyhow::Error>) -> ImageState {
 }
 
 fn too_fast() -> ImageState {
-    ImageState::Failed("changes faster than its image can follow: try again under less load, or use btrfs".into())
+    ImageState::Failed(TOO_FAST.into())
 }
 
 struct Imaging {
@@ -210,34 +212,30 @@ impl Imaging {
 
     /// Keeps the image close to the brick until the capture is ordered. Returns the epoch of that order.
     async fn follow(&self, clone: &mut Option<TreeClone>) -> Made<u64> {
-        let (site, mut state) = (&self.site, ImageState::Preparing(0));
-        for pass in 0.. {
+        let (site, mut passes) = (&self.site, Passes::default());
+        while let Some(clone) = clone.as_mut()
+            && self.take_steps(clone)?
+        {
+            self.job.set_progress(clone.progress());
+            site.report(ImageState::Preparing((clone.progress() * 100.0) as u8))?;
+            // Only the first pass keeps to the budget. The later ones have to outrun the writers.
+            self.job.pace(site).await;
+            site.sleep(PAUSE).await;
+        }
+        loop {
+            let (work, changed) =
+                site.with(|engine| (snapshots::backlog(engine), snapshots::take_changed(engine, site.number)))?;
             let begun = Instant::now();
-            while let Some(clone) = clone.as_mut()
-                && self.take_steps(clone)?
-            {
-                let (objects, bytes) = clone.take_copied();
-                self.job.count(objects, bytes);
-                self.job.set_progress(clone.progress());
-                state = if state == ImageState::Ready {
-                    state
-                } else {
-                    ImageState::Preparing((clone.progress() * 100.0) as u8)
-                };
-                // The later passes have to outrun the writers.
-                if pass == 0 {
-                    self.job.pace(site).await;
-                }
-                self.check_space()?;
-                if site.report(state.clone())? == Order::Prepare {
-                    site.sleep(PAUSE).await;
+            passes.begin(work);
+            if let Some(clone) = clone.as_mut() {
+                clone.begin_pass(changed.ok_or_else(too_fast)?);
+                while self.take_steps(clone)? {
+                    if site.report(self.judge(&mut passes, begun, false)?)? == Order::Prepare {
+                        site.sleep(PAUSE).await;
+                    }
                 }
             }
-            if pass > 0 && begun.elapsed() < SHORT_PASS[usize::from(pass >= SEVERAL_PASSES)] {
-                state = ImageState::Ready;
-            } else if pass >= PASSES_MAX && state != ImageState::Ready {
-                return Err(too_fast());
-            }
+            let state = self.judge(&mut passes, begun, true)?;
             let next_pass = Instant::now() + if state == ImageState::Ready { PASS_EVERY } else { Duration::ZERO };
             loop {
                 match site.report(state.clone())? {
@@ -247,21 +245,36 @@ impl Imaging {
                     Order::Seal => return Err(ImageState::Interrupted),
                 }
             }
-            let changed = site.with(|engine| snapshots::take_changed(engine, site.number))?.ok_or_else(too_fast)?;
-            clone.iter_mut().for_each(|clone| clone.begin_pass(changed.clone()));
         }
-        Err(too_fast())
+    }
+
+    fn judge(&self, passes: &mut Passes, begun: Instant, has_ended: bool) -> Made<ImageState> {
+        match passes.judge(begun.elapsed(), self.site.with(|engine| snapshots::backlog(engine))?, has_ended) {
+            // The coordinator may be of release 0.3.0, which slows no writers down.
+            ImageState::Following(setbacks) if self.site.volume.world().cluster_version() < CLUSTER_VERSION_0_4 => {
+                (setbacks < SETBACKS_MAX).then_some(ImageState::Preparing(99)).ok_or_else(too_fast)
+            }
+            state => Ok(state),
+        }
     }
 
     /// False if the pass has ended.
     fn take_steps(&self, clone: &mut TreeClone) -> Made<bool> {
-        let mut source = self.site.clone();
-        for _ in 0..STEPS_AT_ONCE {
+        self.check_space()?;
+        let (mut source, begun, mut unchecked) = (self.site.clone(), Instant::now(), (0, 0));
+        for _ in (0..STEPS_AT_ONCE).take_while(|_| begun.elapsed() < TIME_AT_ONCE) {
             match clone.step(&mut source) {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),
                 Err(Errno::ECANCELED) => return Err(ImageState::Interrupted),
                 Err(error) => return Err(failed(error)),
+            }
+            let (objects, bytes) = clone.take_copied();
+            self.job.count(objects, bytes);
+            unchecked = (unchecked.0 + objects, unchecked.1 + bytes);
+            if unchecked.0 >= OBJECTS_PER_CHECK || unchecked.1 >= BYTES_PER_CHECK {
+                self.check_space()?;
+                unchecked = (0, 0);
             }
         }
         Ok(true)

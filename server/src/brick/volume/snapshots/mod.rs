@@ -3,10 +3,12 @@
 //! | module | job |
 //! |---|---|
 //! | `cut` | the coordinator: has all bricks prepare, holds all sets, and commits the snapshot |
+//! | `convergence` | decides when an image is ready, and when writers are slowed down for it |
 //! | `imaging` | makes the image of one brick |
 //!
-//! This file has the calls between the two. They go to single bricks, backups included.
+//! This file has the calls between the coordinator and the bricks. They go to single bricks, backups included.
 
+mod convergence;
 pub mod cut;
 mod imaging;
 

@@ -14,8 +14,8 @@ use brickfs_common::ids::Gfid;
 use rustix::fs::{FallocateFlags, SeekFrom, Timespec, Timestamps};
 use std::ops::Range;
 
-/// Most data of one step. The file system locks the source meanwhile.
-pub const STEP_BYTES: u64 = 16 << 20;
+/// Most data of one step. The file system locks the source meanwhile, and nobody checks the free space.
+const STEP_BYTES: u64 = 4 << 20;
 /// With more unreadable pieces, the source's disk counts as failed.
 const UNREADABLE_MAX: usize = 1024;
 const CAPABILITY: &str = "security.capability";

@@ -22,7 +22,7 @@
 
 mod aside;
 pub mod clone;
-pub mod clone_data;
+mod clone_data;
 mod clone_new;
 mod damage;
 mod data;
