@@ -25,6 +25,7 @@ mod refusals;
 mod released_volume;
 mod replica_count;
 mod reservations;
+mod snapshot_obstacles;
 mod snapshot_policy;
 mod snapshots;
 mod space;
