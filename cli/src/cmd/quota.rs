@@ -91,6 +91,9 @@ fn show(global: &Global, name: &str, report: &QuotaReport) -> anyhow::Result<()>
         let queued = report.queued_directories;
         text += &format!("Existing files are being counted in the background; {queued} directories are queued.\n");
     }
+    if report.quotas.iter().any(|row| row.state == QuotaState::Recounting) {
+        text += &format!("The usage is an estimate until the recount ends. See 'brickctl volume jobs {name}'.\n");
+    }
     if !report.silent_sets.is_empty() {
         let sets: Vec<String> = report.silent_sets.iter().map(ToString::to_string).collect();
         text += &format!("The usage lacks these sets: {}. See 'brickctl volume status {name}'.\n", sets.join(", "));

@@ -6,6 +6,7 @@ use crate::brick::records::effect::{Item, Old, Step};
 use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::usage::{DiskWork, Footprint, Measure, RecountStep, UsageLedger, UsageStore};
+use crate::brick::store::walker::{Area, Walker};
 use crate::brick::store::{BrickStore as _, fs};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -159,6 +160,22 @@ impl PosixStore {
             // The next start must not trust an older file.
             fs::remove_file(file(&self.path)).ok();
         }
+    }
+
+    /// Gives a copy of this image an estimate of its usage. Its quotas would otherwise be empty until it has recounted.
+    pub fn estimate_usage(&mut self, copy: &Path, is_cancelled: impl Fn() -> bool) -> Result<(), Errno> {
+        let (mut walker, mut totals) = (Walker::new(&self.path, Area::HANDLES, Walker::START), Totals::new());
+        while walker.position().is_some() {
+            if is_cancelled() {
+                return Err(Errno::ECANCELED);
+            }
+            let found = walker.step(COUNTED_AT_ONCE)?;
+            walker.warm(&found);
+            for measure in found.iter().filter_map(|it| self.measure(&it.gfid)) {
+                *totals.entry(measure.project).or_default() += measure.estimate();
+            }
+        }
+        Ok(fs::replace(&file(copy), UsageLedger::estimated(totals).encode(false))?)
     }
 
     /// A damaged object counts nothing. Those who use it report the damage.

@@ -11,7 +11,7 @@ use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use brickfs_common::quota::report::{QuotaReport, QuotaRow, QuotaState, Room};
-use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, Quotas, Stage, Totals};
+use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, Quotas, Scope, Stage, Totals};
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -122,6 +122,8 @@ pub async fn answer_query(volume: &Volume, request: u64, object: ObjectRef) -> R
 /// The usage of these quotas, in the order of their numbers. Their paths are the stored ones unless it `finds_paths`.
 pub async fn report(volume: &Volume, quotas: &Quotas, finds_paths: bool) -> QuotaReport {
     let Sum { totals, is_estimate, queued, silent } = sum_up(volume, None).await;
+    // After a restore, for example, files may lack the numbers of quotas that have long been set.
+    let is_retagging = quotas.wanted.max(quotas.round.map(|round| round.scope)) == Some(Scope::Whole);
     let mut rows = Vec::new();
     for (project, quota) in &quotas.all {
         let found =
@@ -130,6 +132,7 @@ pub async fn report(volume: &Volume, quotas: &Quotas, finds_paths: bool) -> Quot
             _ if quota.is_removed => QuotaState::Removing,
             _ if !silent.is_empty() => QuotaState::Incomplete,
             _ if found == Ok(None) => QuotaState::Dangling,
+            Stage::Tagged if is_retagging => QuotaState::Tagging,
             Stage::Tagged if is_estimate => QuotaState::Recounting,
             Stage::Tagged => QuotaState::Active,
             Stage::Waiting | Stage::Tagging | Stage::Untagging => QuotaState::Tagging,
