@@ -19,6 +19,7 @@ mod page_cache;
 mod playground;
 mod pool;
 mod progress;
+mod quota_lifetime;
 mod quotas;
 mod real_programs;
 mod refusals;
