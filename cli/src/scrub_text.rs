@@ -34,8 +34,13 @@ pub fn describe_status(status: &ScrubStatus) -> String {
     for damage in &status.damage {
         let _ = writeln!(text, "{}: damaged: {}", damage.brick, damage.describe());
     }
-    if status.damage_count > status.damage.len() {
-        let _ = writeln!(text, "Only {} of {} damaged ranges are listed.", status.damage.len(), status.damage_count);
+    for damage in &status.snapshot_damage {
+        let _ = writeln!(text, "{}: damaged: {}", damage.brick, damage.describe());
+    }
+    let listed = status.damage.len() + status.snapshot_damage.len();
+    let count = status.damage_count + status.snapshot_damage_count;
+    if count > listed {
+        let _ = writeln!(text, "Only {listed} of {count} damaged ranges are listed.");
     }
     text + &describe_problems(&status.problems, |_| Some(String::new()))
 }
@@ -56,11 +61,12 @@ pub fn progress_line(status: &ScrubStatus) -> String {
     let running = || status.bricks.iter().filter(|brick| brick.state == ScrubState::Running);
     let is_building = |brick: &BrickScrub| brick.ledger.as_ref().is_some_and(|ledger| ledger.building);
     let detail = match status.state {
+        ScrubState::Running if running().all(|brick| brick.in_snapshots) => "verifying snapshots".to_owned(),
         ScrubState::Running if running().all(|brick| brick.comparing) => "comparing the replicas".to_owned(),
         ScrubState::Running if running().any(is_building) => "computing checksums".to_owned(),
         ScrubState::Waiting => "a brick is offline or out of sync".to_owned(),
         state => state.name(),
     };
-    let bytes = status.bricks.iter().map(|brick| brick.scrubbed_bytes).sum();
+    let bytes = status.bricks.iter().map(|brick| brick.scrubbed_bytes + brick.snapshot_bytes).sum();
     format!("{}  {}  {detail}", bar(status.done_percent.into()), size(bytes))
 }

@@ -79,6 +79,12 @@ causes! {
     CorruptReplica, "corrupt-replica", Degraded,
         "what another replica has intact is repaired automatically; check dmesg and the free space, and replace the \
          disk if damage recurs";
+    CorruptSnapshot, "corrupt-snapshot", Damaged,
+        "bring back any absent brick; otherwise copy what you need from the snapshots that 'brickctl volume scrub VOLUME \
+         status' lists, and delete them";
+    CorruptImage, "corrupt-image", Degraded,
+        "what another image has intact is repaired automatically; check dmesg and the free space, and replace the disk \
+         if damage recurs";
     LedgerFailed, "ledger-failed", Degraded, "check dmesg and the free space; the checksums are then rebuilt automatically";
     ScrubFailed, "scrub-failed", Degraded, "check dmesg and the log of brickd, then run 'brickctl volume scrub VOLUME start'";
     JobFailing, "job-failing", Degraded,

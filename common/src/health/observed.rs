@@ -151,6 +151,12 @@ pub struct BrickStatus {
     /// Its first damaged ranges, in order.
     #[serde(default)]
     pub marks: Vec<Mark>,
+    /// The first damaged ranges in its images, beginning with the unreadable ones.
+    #[serde(default)]
+    pub image_damage: Vec<crate::scrub::images::ImageDamage>,
+    /// The number of all such ranges.
+    #[serde(default)]
+    pub image_damage_count: usize,
     /// Its current or last scrub.
     #[serde(default)]
     pub scrub: Option<Progress>,
@@ -193,6 +199,8 @@ impl BrickStatus {
             set_faults: Vec::new(),
             ledger: None,
             marks: Vec::new(),
+            image_damage: Vec::new(),
+            image_damage_count: 0,
             scrub: None,
             jobs: Vec::new(),
         }

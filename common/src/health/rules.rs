@@ -18,6 +18,8 @@ pub fn judge(observed: &Observed) -> Verdict {
         let (map, mut reports) = (&volume.state.map, Vec::new());
         problems.extend(volume_faults(volume).into_iter().map(|fault| problem(fault, Some(&map.name))));
         problems.extend(healing::volume_fault(&volume.state).map(|fault| problem(fault, Some(&map.name))));
+        let damage = crate::scrub::images::faults(&volume.state, &volume.bricks);
+        problems.extend(damage.into_iter().map(|fault| problem(fault, Some(&map.name))));
         for set in map.live_sets() {
             let view = SetView { volume, set, has_majority: observed.raft.no_majority.is_none() };
             if volume.state.started {

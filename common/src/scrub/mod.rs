@@ -7,8 +7,11 @@
 //!                a new pass               last file                  a comparison of the
 //! any phase ────────────────▶ Reading ───────────────▶ Comparing ── replicas included it ──▶ Ended
 //! ```
+//!
+//! A brick with snapshots verifies their images before it ends.
 
 pub mod damage;
+pub mod images;
 pub mod report;
 #[cfg(test)]
 mod tests;
@@ -115,6 +118,10 @@ pub struct Progress {
     pub files: u64,
     /// The data that it has verified.
     pub bytes: u64,
+    /// Set while only the images of snapshots are left. The phase stays `Comparing`, because release 0.3.0 knows no other.
+    pub images: Option<images::ImageCursor>,
+    /// The data that the pass has read in images.
+    pub image_bytes: u64,
     /// The first error that left something unchecked.
     pub error: Option<String>,
     /// The error of an earlier pass, which counts until this one has ended.
@@ -141,6 +148,11 @@ impl Progress {
         Progress { since_ms, pass, phase, earlier_error, ended_ms, completed_ms, ..Progress::default() }
     }
 
+    /// Whether the comparison of the replicas is its next step.
+    pub fn is_comparing(&self) -> bool {
+        self.phase == Phase::Comparing && self.images.is_none()
+    }
+
     /// Why something has been left unchecked.
     pub fn failure(&self) -> Option<&String> {
         self.error.as_ref().or(self.earlier_error.as_ref())
@@ -157,6 +169,7 @@ impl Progress {
     /// Ends the pass.
     pub fn end(&mut self, now_ms: u64) {
         (self.phase, self.ended_ms, self.earlier_error) = (Phase::Ended, Some(now_ms), None);
+        self.images = None;
         if self.error.is_none() {
             self.completed_ms = Some(now_ms);
         }
@@ -199,7 +212,7 @@ pub enum Turn {
 pub fn turn_of(brick: BrickId, set: &SetMap, pass: u64, statuses: &Statuses) -> Turn {
     let progress = |status: &BrickStatus| (status.brick, status.scrub.clone().unwrap_or_default().in_pass(pass));
     let all: Vec<_> = working(set, statuses).map(progress).collect();
-    let ready: Vec<_> = all.iter().filter(|(_, it)| it.phase == Phase::Comparing).map(|(brick, _)| *brick).collect();
+    let ready: Vec<_> = all.iter().filter(|(_, it)| it.is_comparing()).map(|(brick, _)| *brick).collect();
     if all.iter().any(|(_, it)| it.compared.contains(&brick)) {
         Turn::Done
     } else if ready.first() != Some(&brick) || all.iter().any(|(_, it)| matches!(it.phase, Phase::Reading(_))) {

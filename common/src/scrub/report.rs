@@ -1,6 +1,7 @@
 //! What `volume scrub status` shows. The field names are its JSON, and times are in milliseconds since 1970.
 
 use super::damage::{LedgerStatus, Mark, is_unreadable, percent};
+use super::images::{self, ImageDamage};
 use super::{Phase, ScrubAction, Statuses, next_pass_ms, working};
 use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::state::VolumeState;
@@ -62,6 +63,12 @@ pub struct ScrubStatus {
     pub damage: Vec<Damage>,
     /// The number of all damaged ranges.
     pub damage_count: usize,
+    /// The first damaged ranges in the images of snapshots, beginning with the unreadable ones.
+    #[serde(default)]
+    pub snapshot_damage: Vec<ImageDamage>,
+    /// The number of all such ranges.
+    #[serde(default)]
+    pub snapshot_damage_count: usize,
     /// The volume's problems, as in `volume status`.
     pub problems: Vec<Problem>,
 }
@@ -81,6 +88,12 @@ pub struct BrickScrub {
     pub scrubbed_files: u64,
     /// The data that it has verified.
     pub scrubbed_bytes: u64,
+    /// Only the images of snapshots are left.
+    #[serde(default)]
+    pub in_snapshots: bool,
+    /// The data that it has read in them.
+    #[serde(default)]
+    pub snapshot_bytes: u64,
     /// The differences in its set that its comparison has repaired.
     pub restored_count: u64,
     /// When it last completed a pass.
@@ -119,7 +132,11 @@ impl ScrubStatus {
     /// The status without paths and problems.
     pub fn of(volume: &VolumeState, statuses: &Statuses, now_ms: u64) -> ScrubStatus {
         let bricks: Vec<_> = members(volume).map(|(set, member)| brick_scrub(volume, set, member, statuses)).collect();
-        let state = bricks.iter().map(|brick| brick.state).max().unwrap_or(ScrubState::Idle);
+        let all = volume.with_drained();
+        let state = members(&all)
+            .map(|(set, member)| brick_scrub(volume, set, member, statuses).state)
+            .max()
+            .unwrap_or(ScrubState::Idle);
         let ledgers = || bricks.iter().filter_map(|brick| brick.ledger.as_ref());
         let scrubbed = bricks.iter().map(|brick| brick.scrubbed_bytes).fold(0, u64::saturating_add);
         let total = ledgers().map(|ledger| ledger.data_bytes).fold(0, u64::saturating_add);
@@ -139,6 +156,8 @@ impl ScrubStatus {
             next_ms: next_pass_ms(volume, progress, now_ms).filter(|_| is_scheduled),
             damage: list_damage(volume, statuses),
             damage_count: ledgers().map(|ledger| ledger.damaged_ranges).sum(),
+            snapshot_damage: images::list(statuses).into_iter().take(DAMAGE_SHOWN).cloned().collect(),
+            snapshot_damage_count: statuses.values().map(|status| status.image_damage_count).sum(),
             problems: Vec::new(),
             bricks,
         }
@@ -166,7 +185,9 @@ fn brick_scrub(volume: &VolumeState, set: &SetMap, member: &MemberMap, statuses:
         brick: format!("{}:{}", member.node_name, member.path),
         set: set.id,
         state,
-        comparing: progress.phase == Phase::Comparing,
+        comparing: progress.is_comparing(),
+        in_snapshots: progress.images.is_some(),
+        snapshot_bytes: progress.image_bytes,
         scrubbed_files: progress.files,
         scrubbed_bytes: progress.bytes,
         restored_count: progress.restored,

@@ -2,6 +2,7 @@
 
 pub mod activity;
 pub mod host;
+pub mod images;
 pub mod jobs;
 pub mod lifecycle;
 pub mod records;

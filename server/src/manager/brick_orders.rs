@@ -442,7 +442,7 @@ impl Manager {
         let mut served = Vec::new();
         for (node, answer) in asked.into_iter().zip(answers) {
             match answer {
-                Ok(bricks) => served.extend(bricks),
+                Ok(bricks) => served.extend(bricks.into_iter().filter(|status| !volume.map.is_retired(status.set))),
                 Err(error) => drop(silent.insert(node, format!("{error:#}"))),
             }
         }

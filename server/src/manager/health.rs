@@ -89,7 +89,7 @@ fn observe(manager: &Manager, purpose: Purpose<'_>) -> anyhow::Result<(Arc<Clust
 
 /// Answers `BrickOrder::Status`.
 pub(super) fn bricks_here(manager: &Manager, state: &ClusterState, volume: VolumeId) -> Vec<BrickStatus> {
-    let (mut bricks, host) = (manager.scrubber.bricks_here(volume), manager.bricks.host());
+    let (mut bricks, host) = (manager.scrubber.bricks_and_images_here(volume), manager.bricks.host());
     let sets = state.volume_by_id(volume).map_or(&[][..], |volume| &volume.map.sets[..]);
     for brick in &mut bricks {
         let set = sets.get(usize::from(brick.set.0));
@@ -118,7 +118,8 @@ impl Inquiry<'_> {
     fn orders(&mut self, volumes: &[ObservedVolume]) -> Vec<(usize, NodeId, BrickOrder)> {
         let (own, mut orders) = (&self.manager.node, Vec::new());
         for (index, observed) in volumes.iter().enumerate().filter(|(_, volume)| volume.state.started) {
-            let (volume, nodes) = (observed.state.map.id, observed.state.bricks().map(|member| member.node));
+            let state = observed.state.with_drained();
+            let (volume, nodes) = (state.map.id, state.bricks().map(|member| member.node));
             for node in nodes.filter(|node| *node != own.id).collect::<BTreeSet<_>>() {
                 if !own.peers.is_reachable(node) {
                     self.silent.insert(node, Fault::new(Cause::NodeUnreachable, "it cannot be reached"));
@@ -149,7 +150,7 @@ impl Inquiry<'_> {
         }
         for (volume, mut contacts) in volumes.iter_mut().zip(contacts).filter(|(volume, _)| volume.state.started) {
             let (id, own) = (volume.state.map.id, manager.node.id);
-            if volume.state.bricks().any(|member| member.node == own) {
+            if volume.state.with_drained().bricks().any(|member| member.node == own) {
                 volume.bricks.extend(by_id(bricks_here(manager, self.state, id)));
                 contacts.extend(client_paths::contacts_here(&manager.bricks, id).map(|heard| (own, heard)));
             }

@@ -40,6 +40,7 @@ pub use served::{Served, Unsettled};
 pub use shard::{ANSWER_TIMEOUT, Shard};
 pub use silence::Silence;
 
+use crate::brick::images::Images;
 use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
@@ -77,6 +78,7 @@ struct Context {
     node: NodeId,
     ways: Ways,
     scheduler: Arc<Scheduler>,
+    images: Arc<Images>,
     /// See `Host::note_voter_lost`.
     is_voter_lost: AtomicBool,
 }
@@ -112,7 +114,9 @@ impl Host {
         scheduler: &Arc<Scheduler>,
     ) -> Arc<Host> {
         rustix::process::umask(rustix::fs::Mode::empty());
-        let context = Context { node, ways, scheduler: scheduler.clone(), is_voter_lost: AtomicBool::new(false) };
+        let images = Images::new(node, &ways, scheduler);
+        let context =
+            Context { node, ways, images, scheduler: scheduler.clone(), is_voter_lost: AtomicBool::new(false) };
         let (context, nodes, table) = (Arc::new(context), Mutex::default(), Mutex::default());
         Arc::new(Host { cluster, identity_path, closed_comparisons: Default::default(), context, nodes, table })
     }
@@ -120,6 +124,11 @@ impl Host {
     /// This node.
     pub fn node(&self) -> NodeId {
         self.context.node
+    }
+
+    /// The images of snapshots.
+    pub fn images(&self) -> Arc<Images> {
+        self.context.images.clone()
     }
 
     /// The directory of this node's notes on its bricks.
@@ -284,6 +293,10 @@ impl Host {
         call: PeerCall,
         bytes: usize,
     ) -> BoxFuture<Result<PeerReply, Stop>> {
+        if let PeerCall::Image(call) = call {
+            let reply = self.context.images.serve(call);
+            return Box::pin(async move { reply.await.map(PeerReply::Image) });
+        }
         match self.served(id) {
             Some(served) => served.shard_of(to).serve_peer(to, call, bytes),
             // Not yet, or not any more: the caller tries again.

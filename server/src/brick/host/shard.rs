@@ -110,7 +110,7 @@ impl Shard {
         let manager = stalls::unless_deaf(&context.ways.manager, &health);
         let ways = Ways { ask: ask_from(served, index), manager, ..context.ways.clone() };
         let serves = Box::new(move |set| placement.index_of(set) == index);
-        let world = ThisNode::new(map, &ways, serves, worker.clone(), background.clone());
+        let world = ThisNode::new(map, &ways, serves, worker.clone(), background.clone(), Some(context.images.clone()));
         let volume = block_on(open_volume(applied, map.clone(), context.node, &ways, world));
         let limit = |count| Arc::new(Semaphore::new(count));
         Arc::new(Shard {

@@ -1,5 +1,6 @@
 //! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
 
+use crate::brick::images::Images;
 use crate::brick::lifecycle::open::now;
 use crate::brick::lifecycle::ways::{AskNode, AskRestore, Ways};
 use crate::brick::records::findings::{self, Finding};
@@ -33,6 +34,7 @@ pub struct ThisNode {
     serves: Serves,
     worker: Arc<Worker>,
     blocking: Lane,
+    images: Option<Arc<Images>>,
     lock_key: Arc<OnceLock<GrantKey>>,
     cluster_version: Arc<AtomicU32>,
     volumes: Arc<Mutex<HashMap<VolumeId, Arc<VolumeState>>>>,
@@ -45,7 +47,14 @@ fn nodes_of(map: &VolumeMap) -> Vec<Option<NodeId>> {
 
 impl ThisNode {
     /// The world of a volume with this map. Its tasks run on `worker`, and its blocking work on `blocking`.
-    pub fn new(map: &VolumeMap, ways: &Ways, serves: Serves, worker: Arc<Worker>, blocking: Lane) -> Arc<ThisNode> {
+    pub fn new(
+        map: &VolumeMap,
+        ways: &Ways,
+        serves: Serves,
+        worker: Arc<Worker>,
+        blocking: Lane,
+        images: Option<Arc<Images>>,
+    ) -> Arc<ThisNode> {
         let (nodes, ask) = (Mutex::new(nodes_of(map)), ways.ask.clone());
         let (cluster_version, lock_key) = (ways.cluster_version.clone(), ways.lock_key.clone());
         Arc::new(ThisNode {
@@ -57,6 +66,7 @@ impl ThisNode {
             serves,
             worker,
             blocking,
+            images,
             lock_key,
             cluster_version,
             volumes: ways.volumes.clone(),
@@ -68,7 +78,7 @@ impl ThisNode {
     pub fn detached(map: &VolumeMap, ways: &Ways) -> Arc<ThisNode> {
         use crate::workers::EventLoop;
         static SHARED: std::sync::LazyLock<EventLoop> = std::sync::LazyLock::new(|| EventLoop::start(None).unwrap());
-        ThisNode::new(map, ways, Box::new(|_| true), Worker::new(SHARED.scheduler()), SHARED.scheduler().lane(4))
+        ThisNode::new(map, ways, Box::new(|_| true), Worker::new(SHARED.scheduler()), SHARED.scheduler().lane(4), None)
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Option<NodeId>>> {
@@ -120,6 +130,10 @@ impl World for ThisNode {
 
     fn volume_state(&self) -> Option<Arc<VolumeState>> {
         super::lock(&self.volumes).get(&self.volume).cloned()
+    }
+
+    fn images(&self) -> Option<Arc<Images>> {
+        self.images.clone()
     }
 
     fn lock_key(&self) -> Option<GrantKey> {

@@ -112,7 +112,8 @@ impl Reader {
     }
 }
 
-fn is_transient(error: Errno) -> bool {
+/// Whether an error says only that the process lacks descriptors or memory.
+pub fn is_transient(error: Errno) -> bool {
     matches!(error.0, libc::EMFILE | libc::ENFILE | libc::ENOMEM)
 }
 

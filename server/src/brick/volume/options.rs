@@ -1,6 +1,7 @@
 //! The volume options that requests consult, parsed once for each map.
 
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::snapshot::split_name;
 use brickfs_common::volume_spec::{self, Atime, ReadCheck};
 
 /// The options in force.
@@ -8,6 +9,8 @@ use brickfs_common::volume_spec::{self, Atime, ReadCheck};
 pub struct Options {
     /// `read-only`
     pub is_read_only: bool,
+    /// The volume is a mounted snapshot.
+    pub is_snapshot: bool,
     /// `atime`
     pub atime: Atime,
     /// `read-check`
@@ -23,6 +26,7 @@ impl Options {
         let sees_all_reads = atime == Atime::Strict || read_check != ReadCheck::Off;
         Options {
             is_read_only: volume_spec::is_read_only(&map.options),
+            is_snapshot: split_name(&map.name).1.is_some(),
             atime,
             read_check,
             has_cache_leases: volume_spec::has_cache_leases(&map.options) && !sees_all_reads,

@@ -320,6 +320,7 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
         PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) | PeerCall::Snapshot(_) => {
             Err(Errno::EPROTO.into())
         }
+        PeerCall::Image(_) => Err(Errno::EPROTO.into()),
         PeerCall::Ask { tx } => coordinator::state_of(set, tx).map(PeerReply::Tx),
         PeerCall::Touch { dir, set: from, touch, subdirs } => {
             let step = Step::TouchFrom { gfid: dir.0, set: *from, touch: *touch, subdirs: *subdirs };

@@ -77,6 +77,8 @@ pub enum PeerCall {
     Quota(Box<quotas::calls::Call>),
     /// A call about a snapshot. It may go to a backup.
     Snapshot(snapshots::Call),
+    /// A question to a sealed image. The host answers it, not a set.
+    Image(crate::brick::images::Call),
 }
 
 impl PeerCall {
@@ -140,7 +142,9 @@ impl PeerCall {
             // What was let go would look like lost, were it asked for before and answered after that.
             PeerCall::Release { .. } => Phase::Naming,
             PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } | PeerCall::Quota(_) => Phase::Asking,
-            PeerCall::Await { .. } | PeerCall::Finish { .. } | PeerCall::Snapshot(_) => Phase::Asking,
+            PeerCall::Await { .. } | PeerCall::Finish { .. } | PeerCall::Snapshot(_) | PeerCall::Image(_) => {
+                Phase::Asking
+            }
             PeerCall::Barrier | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Phase::Asking,
             PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Phase::Asking,
         }
@@ -157,7 +161,7 @@ impl PeerCall {
             PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => false,
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
-            PeerCall::Elastic(_) | PeerCall::Snapshot(_) => false,
+            PeerCall::Elastic(_) | PeerCall::Snapshot(_) | PeerCall::Image(_) => false,
             PeerCall::Quota(call) => matches!(**call, quotas::calls::Call::TagDirectory { .. }),
             PeerCall::Stripe(call) => matches!(call.action, pieces::Action::Permit),
             PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } => false,
@@ -225,6 +229,8 @@ pub enum PeerReply {
     Quota(Box<quotas::calls::Reply>),
     /// To `Snapshot`.
     Snapshot(snapshots::Reply),
+    /// To `Image`.
+    Image(crate::brick::images::Reply),
 }
 
 impl PeerCall {

@@ -1,6 +1,7 @@
 //! What a volume needs from its surroundings. `brick::host::world` implements it for `brickd`, and the simulator for itself.
 
 use super::{PeerCall, PeerReply};
+use crate::brick::images::Images;
 use crate::brick::records::findings::Finding;
 use crate::brick::set::Stop;
 use brickfs_common::attr::Timestamp;
@@ -57,6 +58,10 @@ pub trait World: Send + Sync + 'static {
     }
     /// The volume in the newest cluster state that this node knows, for what the map does not have.
     fn volume_state(&self) -> Option<Arc<VolumeState>> {
+        None
+    }
+    /// The images of snapshots on all nodes.
+    fn images(&self) -> Option<Arc<Images>> {
         None
     }
     /// The key for proofs of locks, once this node knows it.

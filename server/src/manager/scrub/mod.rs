@@ -4,11 +4,14 @@
 //! |---|---|
 //! | this one | starts a thread for each brick that is behind its volume's pass, and starts passes that are due |
 //! | `pass` | that thread: the job that reads the brick, then the comparison of the replicas |
+//! | `images`, `image_reader` | the thread that then verifies the brick's images, and that repairs them at any time |
 //! | `saved` | keeps the progress across restarts |
 //! | `commands` | the operator's commands |
 //! | `paths` | finds the paths of damaged files |
 
 pub(super) mod commands;
+mod image_reader;
+mod images;
 mod pass;
 pub(super) mod paths;
 mod saved;
@@ -56,6 +59,7 @@ pub(super) struct Scrubber {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
     Pass(BrickId),
+    Images(BrickId),
     Schedule(VolumeId),
 }
 
@@ -99,6 +103,7 @@ impl Scrubber {
             }
             if let Ok(state) = node.state() {
                 self.follow(&state, node.id, &asker, &mut threads);
+                images::follow(&self, &state, node.id, &mut threads);
             }
             self.host().inspect(|host| host.closed_comparisons.expire());
             if let Some(save) = self.progress.saver() {
@@ -109,7 +114,9 @@ impl Scrubber {
 
     fn follow(self: &Arc<Self>, state: &ClusterState, node: NodeId, asker: &Asker, threads: &mut Threads) {
         let volumes = || state.volumes.values().filter(|volume| has_checksums(&volume.map.options));
-        self.progress.track(volumes().flat_map(|volume| volume.members()).filter(|member| member.node == node));
+        let with_drained: Vec<_> = volumes().map(|volume| volume.with_drained()).collect();
+        self.progress
+            .track(with_drained.iter().flat_map(|volume| volume.members()).filter(|member| member.node == node));
         for volume in volumes().filter(|volume| volume.started) {
             let (id, wanted) = (volume.map.id, volume.scrub.filter(|pass| pass.is_wanted()));
             for set in volume.map.live_sets() {
@@ -117,6 +124,9 @@ impl Scrubber {
                 let Some(progress) = self.progress.of(member.brick) else { continue };
                 let scrubber = self.clone();
                 if let Some(pass) = wanted.filter(|pass| progress.in_pass(pass.started_ms).phase != Phase::Ended) {
+                    if progress.in_pass(pass.started_ms).images.is_some() {
+                        continue;
+                    }
                     let work = BrickPass::new(scrubber, asker.clone(), (id, set.id), member.clone(), pass.started_ms);
                     threads.start(Job::Pass(member.brick), move || work.run());
                 } else if next_pass_ms(volume, [&progress].into_iter(), now_ms()).is_some_and(|due| due <= now_ms()) {
@@ -128,7 +138,7 @@ impl Scrubber {
     }
 
     fn start_if_due(&self, volume: &VolumeState) {
-        let status = ScrubStatus::of(volume, &self.statuses(volume.map.id, volume.members()), now_ms());
+        let status = ScrubStatus::of(volume, &self.statuses(volume.map.id, volume.with_drained().members()), now_ms());
         if let Some(node) = self.node.upgrade().filter(|_| status.next_ms.is_some_and(|due| due <= now_ms())) {
             let command = request(&status, ScrubAction::Start);
             self.runtime.spawn(async move {
@@ -152,6 +162,13 @@ impl Scrubber {
         bricks
     }
 
+    /// The same with the damage in their images, and with the drained bricks.
+    pub fn bricks_and_images_here(&self, volume: VolumeId) -> Vec<BrickStatus> {
+        let mut bricks = self.bricks_here(volume);
+        images::describe(self, volume, &mut bricks);
+        bricks
+    }
+
     /// Asks the nodes of these bricks, and leaves out those that do not answer.
     fn statuses<'a>(&self, volume: VolumeId, bricks: impl Iterator<Item = &'a MemberMap>) -> Statuses {
         let order = serde_json::to_vec(&BrickOrder::Status { volume, applied: 0 });
@@ -162,7 +179,7 @@ impl Scrubber {
         drop(own);
         let answers = block_on(self.runtime.spawn(asked)).unwrap_or_default().into_iter().flatten();
         let remote = answers.flat_map(|json| serde_json::from_slice::<Vec<BrickStatus>>(&json).unwrap_or_default());
-        remote.chain(self.bricks_here(volume)).map(|status| (status.brick, status)).collect()
+        remote.chain(self.bricks_and_images_here(volume)).map(|status| (status.brick, status)).collect()
     }
 }
 

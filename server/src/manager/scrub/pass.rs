@@ -11,6 +11,7 @@ use crate::manager::node::now_ms;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::scrub::{Cursor, Phase, Progress, Turn, turn_of};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -104,19 +105,22 @@ impl BrickPass {
 
     /// Works for as long as it can.
     pub fn run(&self) {
-        let Some(Progress { files, bytes, error, .. }) = self.run_to_end() else { return };
-        match error {
-            Some(error) => tracing::error!(brick = self.member.path, "the scrub is incomplete: {error}"),
-            None => tracing::info!(brick = self.member.path, files, bytes, "the scrub is complete"),
+        let Some(mut progress) = self.check_live_data() else { return };
+        let Some(state) = self.scrubber.node.upgrade().and_then(|node| node.state().ok()) else { return };
+        let has_snapshots = state.volume_by_id(self.volume).is_some_and(|volume| !volume.snapshots.all.is_empty());
+        match has_snapshots && state.cluster_version >= CLUSTER_VERSION_0_4 {
+            true => progress.images = Some(Default::default()),
+            false => end(&self.member, &mut progress),
         }
+        self.scrubber.progress.set(&self.member, &progress);
     }
 
-    fn run_to_end(&self) -> Option<Progress> {
+    fn check_live_data(&self) -> Option<Progress> {
         let mut progress = self.scrubber.progress.of(self.member.brick)?.in_pass(self.pass);
         match progress.phase {
             Phase::Reading(cursor) => self.read(cursor, &mut progress)?,
-            Phase::Comparing => {}
-            Phase::Ended => return None,
+            Phase::Comparing if progress.is_comparing() => {}
+            Phase::Comparing | Phase::Ended => return None,
         }
         if self.wanted()?.members.len() > 1 {
             self.await_repairs(0)?;
@@ -124,8 +128,6 @@ impl BrickPass {
             self.scrubber.progress.set(&self.member, &progress);
             self.take_turn(&mut progress)?;
         }
-        progress.end(now_ms());
-        self.scrubber.progress.set(&self.member, &progress);
         Some(progress)
     }
 
@@ -197,6 +199,16 @@ impl BrickPass {
             Err(error) => progress.error = Some(format!("cannot compare the replicas: {error:#}")),
         }
         Some(())
+    }
+}
+
+/// Ends a brick's pass, and logs its result.
+pub fn end(member: &MemberMap, progress: &mut Progress) {
+    progress.end(now_ms());
+    let Progress { files, bytes, .. } = *progress;
+    match &progress.error {
+        Some(error) => tracing::error!(brick = member.path, "the scrub is incomplete: {error}"),
+        None => tracing::info!(brick = member.path, files, bytes, "the scrub is complete"),
     }
 }
 

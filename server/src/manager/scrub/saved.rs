@@ -54,6 +54,14 @@ impl SavedProgress {
         }
     }
 
+    /// The same, unless another thread has replaced the progress that the caller has `seen`.
+    pub fn advance(&self, member: &MemberMap, seen: &Progress, progress: Progress) {
+        let mut table = lock(&self.current);
+        if let Some(entry) = table.get_mut(&member.brick).filter(|it| it.0 == member.incarnation && it.1 == *seen) {
+            entry.1 = progress;
+        }
+    }
+
     /// Blocking work that writes the file, if anything has changed.
     pub fn saver(&self) -> Option<impl FnOnce() + Send + use<>> {
         let (current, mut written) = (lock(&self.current), lock(&self.written));

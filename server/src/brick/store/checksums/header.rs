@@ -204,9 +204,10 @@ impl Header {
 
     /// Stores the header durably.
     pub fn save(&mut self) -> Result<(), Errno> {
-        if self.is_frozen {
-            return Ok(());
-        }
+        if self.is_frozen { Ok(()) } else { self.save_even_if_frozen() }
+    }
+
+    pub fn save_even_if_frozen(&mut self) -> Result<(), Errno> {
         let copy = self.begin_save()?;
         copy.file.sync_data()?;
         self.end_save(copy)

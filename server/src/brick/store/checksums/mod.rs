@@ -6,6 +6,7 @@
 //! | `bad_blocks` | lets a change pass a block that the disk cannot read |
 //! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
+//! | `frozen`, `samples` | verify and repair the files of a sealed image |
 //! | `unsaved` | completes the ledger in the snapshot of a subvolume |
 //! | `upkeep`, `backlog`, `walk` | checkpoints, and the background work that completes the ledger |
 //! | `ledger` | the open ledger and its recovery |
@@ -19,6 +20,7 @@ mod bad_blocks;
 mod cloning;
 mod directory;
 mod edits;
+pub mod frozen;
 mod header;
 mod intents;
 mod journal;
@@ -28,6 +30,7 @@ pub(super) mod objects;
 mod patches;
 mod pieces;
 mod rows;
+pub mod samples;
 mod sums;
 mod table;
 #[cfg(test)]
@@ -46,8 +49,8 @@ use header::Header;
 use ledger::Ledger;
 use marks::{Marks, WrongSizes};
 pub use patches::Patch;
-use pieces::{ALL, bytes_of, only, pieces_of};
-pub use pieces::{PIECE_BYTES, Sum, sum_of};
+use pieces::{ALL, only};
+pub use pieces::{PIECE_BYTES, Sum, bytes_of, pieces_of, sum_of};
 use rustix::fs::{AtFlags, OFlags};
 use std::collections::BTreeSet;
 use std::ops::Range;

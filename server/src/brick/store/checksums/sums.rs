@@ -31,7 +31,7 @@ fn file_name(gfid: &Gfid) -> String {
 }
 
 /// The pages that hold the checksums of some pieces.
-fn pages_of(pieces: &Range<u64>) -> Range<u64> {
+pub fn pages_of(pieces: &Range<u64>) -> Range<u64> {
     let start = pieces.start.max(HEAD_PIECES);
     if start < pieces.end { start / PAGE_PIECES..pieces.end.div_ceil(PAGE_PIECES) } else { 0..0 }
 }

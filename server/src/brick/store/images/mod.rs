@@ -6,10 +6,13 @@
 //! | `posix::copies::clone` | makes one of any other brick, file by file |
 //! | `held` | estimates the space that images take |
 //! | `reservations` | lists the space that its files had reserved |
+//! | `overwrite`, `paths` | replace the damaged blocks of a file, and find its path |
 //! | `swap` | replaces a brick's contents with a restored copy |
 
 pub mod btrfs;
 pub mod held;
+pub mod overwrite;
+pub mod paths;
 pub mod reservations;
 pub mod swap;
 

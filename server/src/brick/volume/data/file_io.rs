@@ -88,6 +88,10 @@ pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
 /// The file for a client on this machine to read from, where its reads leave the access time that the volume's
 /// option asks for.
 fn descriptor(state: &mut State, object: ObjectRef) -> Option<Descriptor> {
+    if state.options.is_snapshot {
+        // The client could not turn to another image.
+        return None;
+    }
     let policy = state.options.atime;
     // Of several members, only who holds the lease may answer (R5).
     let engine = state.set(object.home).ok().filter(|engine| !engine.can_fail_over())?;
@@ -148,8 +152,10 @@ pub fn read(
             let Ok(engine) = state.set(object.home) else { return Err(Stop::UNAVAILABLE).into() };
             let (first_error, checksums) = (engine.read_error().clone(), engine.disk().checksums().clone());
             let is_single = !engine.can_fail_over();
+            let is_snapshot = state.options.is_snapshot;
             Progress::Later(Box::new(move || {
                 let data = match read_or_mark(&checksums, &*file, object.gfid, (offset, size)) {
+                    Err(error) if is_snapshot && (error == DAMAGED || error.is_of_disk()) => Err(DAMAGED),
                     // No repair follows that would test the disk.
                     Err(DAMAGED) if is_single && checksums.unreadable_pieces() > 0 => Err(Errno::EIO),
                     data => data,

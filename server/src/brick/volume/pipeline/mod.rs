@@ -180,7 +180,9 @@ fn replicate(request: &Request, progress: Progress) -> Progress {
         }
         Outcome::Reply(ran) if !damaged_reads::has_met_damage(&ran) => hold(request, ran),
         // The disk's thread can send a reply that needs no lease.
-        Outcome::Later(_) if !request.volume.lock().can_fail_over(request.set()) => {
+        Outcome::Later(_)
+            if !damaged_reads::reads_image(request) && !request.volume.lock().can_fail_over(request.set()) =>
+        {
             let (volume, set) = (request.volume.clone(), request.set());
             with_loss(request, progress.map(move |ran| judge_disk_work(&volume, set, ran, SetEngine::judge_error)))
         }
@@ -191,7 +193,9 @@ fn replicate(request: &Request, progress: Progress) -> Progress {
 async fn replicate_later(request: Request, progress: Progress) -> Ran {
     let (volume, reads_disk) = (&request.volume, matches!(progress, Outcome::Later(_)));
     let mut ran = finish(volume, progress).await;
-    if damaged_reads::has_met_damage(&ran) {
+    if damaged_reads::has_met_damage(&ran) && damaged_reads::reads_image(&request) {
+        ran = Box::pin(damaged_reads::read_other_images(&request, ran)).await;
+    } else if damaged_reads::has_met_damage(&ran) {
         match Box::pin(damaged_reads::repair(&request)).await {
             Ok(again) => return run_to_end(again).await,
             Err(Stop::Failed(_)) => {}

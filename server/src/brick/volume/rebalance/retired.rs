@@ -28,7 +28,7 @@ pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Stop> {
         PeerCall::Await { .. } | PeerCall::DropClaim { .. } | PeerCall::UnlockRenames { .. } => Ok(PeerReply::Done),
         PeerCall::Inherit { .. } | PeerCall::Follow { .. } => Ok(PeerReply::Done),
         // Its slots and its root are about to get other owners.
-        PeerCall::PrepareFor { .. } | PeerCall::TouchFor { .. } => Err(Stop::UNAVAILABLE),
+        PeerCall::PrepareFor { .. } | PeerCall::TouchFor { .. } | PeerCall::Image(_) => Err(Stop::UNAVAILABLE),
         PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Stop::UNAVAILABLE),
         PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } | PeerCall::Snapshot(_) => Err(Stop::UNAVAILABLE),
         PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) => {

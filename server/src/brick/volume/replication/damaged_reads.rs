@@ -1,12 +1,15 @@
 //! A request that has met damaged data waits for its repair (`set::replication::repair`), and then runs again.
+//! A read of a snapshot gets the data from the other images instead.
 
+use crate::brick::images;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::read_check::PART_BYTES_MAX;
 use crate::brick::set::replication::repair::{give_up, make_readable};
 use crate::brick::store::checksums::DAMAGED;
+use crate::brick::volume::done;
 use crate::brick::volume::request::{Ran, Request};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply};
+use brickfs_common::fop::{Answer, Fop, FopReply};
 
 /// After so many repairs for one request, another replica has to serve it.
 const REPAIRS_MAX: u8 = 3;
@@ -29,6 +32,23 @@ pub async fn repair(request: &Request) -> Result<Request, Stop> {
     }
     make_readable(&request.volume, file.home, file.gfid, range).await?;
     Ok(Request { repairs: request.repairs + 1, ..request.clone() })
+}
+
+/// Whether a request reads file data of a snapshot.
+pub fn reads_image(request: &Request) -> bool {
+    matches!(request.fop, Fop::Read { .. }) && request.volume.lock().options.is_snapshot
+}
+
+/// Replaces the result of such a request that has met damage.
+pub async fn read_other_images(request: &Request, ran: Ran) -> Ran {
+    let (&Fop::Read { object, offset, size, .. }, Some(all)) = (&request.fop, request.volume.world().images()) else {
+        return ran;
+    };
+    let id = request.volume.lock().map.id;
+    let image = all.of_mounted(id, object.home).ok_or(Stop::UNAVAILABLE)?;
+    let data = images::repair::read(&all, &image, object.gfid, offset..offset.saturating_add(size.into())).await?;
+    // The failed reply for the head of a striped file carries its attributes.
+    Ok(FopReply { result: Ok(Answer::Data(data)), ..ran.unwrap_or_else(|_| done(request.number())) })
 }
 
 /// Programs get EIO for damaged data.

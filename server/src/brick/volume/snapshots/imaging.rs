@@ -11,11 +11,13 @@ use super::creation;
 use crate::brick::jobs::{Host, Job, JobKind};
 use crate::brick::set::snapshots::{self, ImageState, Order};
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::checksums::Checksums;
 use crate::brick::store::format::BrickIdentity;
 use crate::brick::store::images::{self, btrfs};
 use crate::brick::store::posix::copies::clone::{Source, TreeClone};
 use crate::brick::store::{BrickStore, fs};
 use crate::brick::volume::Volume;
+use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::size_text::size;
@@ -72,6 +74,7 @@ pub(super) fn order(
         job: engine.jobs().start(JobKind::Imaging),
         site: Site { volume: volume.for_background(), set, number },
         brick: member.path.clone().into(),
+        member: member.clone(),
         identity: BrickIdentity { volume: VolumeId(derive_id(map.id.0, number)), ..identity },
         allows_copy: creation.allows_copy,
         is_last_copy: set_map.successors(brick).next().is_none(),
@@ -138,6 +141,7 @@ struct Imaging {
     job: Job,
     site: Site,
     brick: PathBuf,
+    member: MemberMap,
     identity: BrickIdentity,
     allows_copy: bool,
     is_last_copy: bool,
@@ -183,6 +187,12 @@ impl Imaging {
             site.sleep(POLL_EVERY).await;
         }
         clone.map_or_else(|| images::adopt(&path, &self.identity, unsaved), TreeClone::finish).map_err(failed)?;
+        if let Some(all) = site.volume.world().images() {
+            // The repair of the live file does not reach the image.
+            for (gfid, range) in [Checksums::of_image(&path).map_err(failed)?.damaged(), checksums.damaged()].concat() {
+                all.damage.note(&self.member, site.number, gfid, range);
+            }
+        }
         images::seal(&path).map_err(failed)
     }
 

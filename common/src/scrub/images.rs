@@ -1,0 +1,77 @@
+//! The scrub of snapshots' images: its position, the damage that bricks report, and what that means for the health.
+
+use super::{Cursor, Statuses};
+use crate::cluster::state::VolumeState;
+use crate::health::{Cause, Fault};
+use crate::ids::Gfid;
+use serde::{Deserialize, Serialize};
+
+/// Where a brick continues with its images. It begins with the newest, so that new snapshots do not prolong a pass.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ImageCursor {
+    /// The number of the last image that is finished.
+    pub finished: Option<u64>,
+    /// The number of the image that has been begun, and the position in it.
+    pub begun: Option<(u64, Cursor)>,
+}
+
+/// A damaged range in one brick's image. The field names are JSON of `volume scrub status`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ImageDamage {
+    /// `NODE:/PATH`.
+    pub brick: String,
+    /// The snapshot's name.
+    pub snapshot: String,
+    /// One of the file's paths in the snapshot, if one was found.
+    pub path: Option<String>,
+    /// The file.
+    pub gfid: Gfid,
+    /// The offset of the first damaged byte in the file.
+    pub start: u64,
+    /// The offset after the last one.
+    pub end: u64,
+    /// No available image had all of these bytes intact.
+    pub unreadable: bool,
+    /// The error of the last repair.
+    pub error: Option<String>,
+}
+
+impl ImageDamage {
+    /// The snapshot, the path, the range and what it means, without the brick.
+    pub fn describe(&self) -> String {
+        let path = self.path.clone().unwrap_or_else(|| format!("<gfid:{}>", self.gfid));
+        let outlook = match &self.error {
+            Some(error) => format!("the repair failed: {error}"),
+            None if self.unreadable => "no good image".to_owned(),
+            None => "awaiting repair".to_owned(),
+        };
+        format!("snapshot '{}': {path}: bytes {}-{} ({outlook})", self.snapshot, self.start, self.end.saturating_sub(1))
+    }
+}
+
+/// All reported damage, beginning with the unreadable ranges.
+pub(super) fn list(statuses: &Statuses) -> Vec<&ImageDamage> {
+    let mut all: Vec<_> = statuses.values().flat_map(|status| &status.image_damage).collect();
+    all.sort_by_key(|damage| !damage.unreadable);
+    all
+}
+
+/// The worst damage of each brick, and the failed scrubs of drained bricks, which no live set reports.
+pub(crate) fn faults(volume: &VolumeState, statuses: &Statuses) -> Vec<Fault> {
+    let mut faults = Vec::new();
+    for status in statuses.values() {
+        if let Some(worst) = status.image_damage.first() {
+            let cause = if worst.unreadable { Cause::CorruptSnapshot } else { Cause::CorruptImage };
+            let more = status.image_damage_count.saturating_sub(1);
+            let more = if more > 0 { format!(", and {more} more") } else { String::new() };
+            faults.push(Fault::new(cause, format!("{}: damaged: {}{more}", worst.brick, worst.describe())));
+        }
+    }
+    for member in volume.map.drained_sets().into_iter().flat_map(|set| set.members) {
+        if let Some(error) = statuses.get(&member.brick).and_then(|status| status.scrub.as_ref()?.failure()) {
+            let message = format!("{}:{}: its scrub is incomplete: {error}", member.node_name, member.path);
+            faults.push(Fault::new(Cause::ScrubFailed, message));
+        }
+    }
+    faults
+}

@@ -1,0 +1,191 @@
+//! The damage in this node's images that has not been repaired yet. It is saved as JSON in `STATE/bricks/damaged-images`,
+//! because a full or failing brick could not store it.
+
+use super::ImageAt;
+use crate::brick::host::lock;
+use crate::brick::store::fs;
+use brickfs_common::cluster::map::MemberMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, Gfid};
+use brickfs_common::scrub::damage::Mark;
+use brickfs_common::scrub::images::ImageDamage;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+const FILE: &str = "damaged-images";
+/// A file has one entry for all its damage in a region, so the repair of an entry is a bounded step.
+const REGION_BYTES: u64 = 16 << 20;
+/// Most entries of one brick.
+const ENTRIES_MAX: usize = 4_096;
+/// The pause after a failed repair doubles from the first to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
+
+/// What is left after a repair.
+pub enum Outcome {
+    /// Nothing.
+    Intact,
+    /// No image that has answered has all of this range.
+    Unreadable(Range<u64>),
+}
+
+/// A damaged range of a file in an image.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct Entry {
+    /// The snapshot's number.
+    pub number: u64,
+    /// The range.
+    pub mark: Mark,
+    is_unreadable: bool,
+    error: Option<String>,
+    path: Option<String>,
+    #[serde(skip)]
+    was_searched: bool,
+    /// The time of the last failed repair, and the pause after it.
+    #[serde(skip)]
+    retry: Option<(Instant, Duration)>,
+}
+
+impl Entry {
+    fn key(&self) -> (u64, Gfid, u64) {
+        (self.number, self.mark.gfid, self.mark.start / REGION_BYTES)
+    }
+
+    /// Whether it waits for its first repair.
+    pub fn is_new(&self) -> bool {
+        self.retry.is_none()
+    }
+
+    /// Whether its repair should be tried now.
+    pub fn is_due(&self) -> bool {
+        self.retry.is_none_or(|(at, pause)| at.elapsed() >= pause)
+    }
+
+    /// Whether it will stay in the reports, and nobody has looked for its path.
+    pub fn needs_path(&self) -> bool {
+        !self.is_new() && self.path.is_none() && !self.was_searched
+    }
+
+    /// As the status shows it.
+    pub fn report(self, image: &ImageAt) -> ImageDamage {
+        let Mark { gfid, start, end } = self.mark.in_file(&image.volume.map);
+        let (brick, snapshot) = (format!("{}:{}", image.member.node_name, image.member.path), image.name().to_owned());
+        ImageDamage {
+            brick,
+            snapshot,
+            path: self.path,
+            gfid,
+            start,
+            end,
+            unreadable: self.is_unreadable,
+            error: self.error,
+        }
+    }
+}
+
+/// The entries of each brick, sorted by their keys.
+type Table = BTreeMap<BrickId, Vec<Entry>>;
+
+/// See the module.
+pub struct KnownDamage {
+    dir: PathBuf,
+    table: Mutex<Table>,
+    /// What the file has. Locked before `table`, and while the file is written.
+    saved: Mutex<Table>,
+}
+
+impl KnownDamage {
+    /// Reads the file. What a damaged one had is found again by the next scrub.
+    pub(super) fn load(dir: &Path) -> KnownDamage {
+        let table: Table = serde_json::from_slice(&fs::read(dir.join(FILE)).unwrap_or_default()).unwrap_or_default();
+        KnownDamage { dir: dir.to_owned(), table: Mutex::new(table.clone()), saved: Mutex::new(table) }
+    }
+
+    /// Writes the file durably, if anything has changed.
+    pub fn save(&self) -> io::Result<()> {
+        let mut saved = lock(&self.saved);
+        let table = lock(&self.table).clone();
+        if table != *saved {
+            fs::create_dir_all(&self.dir)?;
+            fs::replace(&self.dir.join(FILE), serde_json::to_vec(&table)?)?;
+            *saved = table;
+        }
+        Ok(())
+    }
+
+    /// Has a range of a brick's image verified and repaired. False if the list is full.
+    pub fn note(&self, member: &MemberMap, number: u64, gfid: Gfid, range: Range<u64>) -> bool {
+        let mut table = lock(&self.table);
+        let entries = table.entry(member.brick).or_default();
+        for region in range.start / REGION_BYTES..range.end.div_ceil(REGION_BYTES) {
+            let (start, end) =
+                (range.start.max(region * REGION_BYTES), range.end.min((region + 1).saturating_mul(REGION_BYTES)));
+            match entries.binary_search_by_key(&(number, gfid, region), Entry::key) {
+                Ok(index) => {
+                    let entry = &mut entries[index];
+                    let mark = Mark { gfid, start: start.min(entry.mark.start), end: end.max(entry.mark.end) };
+                    (entry.retry, entry.mark) = (entry.retry.filter(|_| mark == entry.mark), mark);
+                }
+                Err(_) if entries.len() >= ENTRIES_MAX => return false,
+                Err(index) => {
+                    let (mark, (is_unreadable, error, path, was_searched, retry)) =
+                        (Mark { gfid, start, end }, Default::default());
+                    entries.insert(index, Entry { number, mark, is_unreadable, error, path, was_searched, retry });
+                }
+            }
+        }
+        true
+    }
+
+    /// The entries of a brick.
+    pub fn of(&self, brick: BrickId) -> Vec<Entry> {
+        lock(&self.table).get(&brick).cloned().unwrap_or_default()
+    }
+
+    /// Records the result of a repair, unless the entry has grown meanwhile.
+    pub fn settle(&self, brick: BrickId, tried: &Entry, result: Result<Outcome, Errno>) {
+        let mut table = lock(&self.table);
+        let entries = table.entry(brick).or_default();
+        let Some(index) = entries.iter().position(|it| (it.number, it.mark) == (tried.number, tried.mark)) else {
+            return;
+        };
+        let entry = &mut entries[index];
+        entry.retry = Some((Instant::now(), entry.retry.map_or(PAUSES.0, |(_, pause)| PAUSES.1.min(2 * pause))));
+        match result {
+            Ok(Outcome::Intact) => drop(entries.remove(index)),
+            Ok(Outcome::Unreadable(Range { start, end })) => {
+                (entry.mark.start, entry.mark.end, entry.is_unreadable, entry.error) = (start, end, true, None);
+            }
+            Err(error) => entry.error = Some(io::Error::from_raw_os_error(error.0).to_string()),
+        }
+    }
+
+    /// Records the result of a search for the path of a file or stripe part.
+    pub fn set_path(&self, brick: BrickId, file: (u64, Gfid), path: Option<&String>) {
+        let mut table = lock(&self.table);
+        for entry in table.get_mut(&brick).into_iter().flatten().filter(|it| (it.number, it.mark.gfid) == file) {
+            (entry.path, entry.was_searched) = (path.cloned(), true);
+        }
+    }
+
+    /// Makes all repairs and failed searches of a brick due.
+    pub fn retry_all(&self, brick: BrickId) {
+        lock(&self.table)
+            .get_mut(&brick)
+            .into_iter()
+            .flatten()
+            .for_each(|it| (it.retry, it.was_searched) = (None, false));
+    }
+
+    /// Keeps only the entries of these bricks and snapshots.
+    pub fn retain(&self, is_kept: impl Fn(BrickId, u64) -> bool) {
+        lock(&self.table).retain(|brick, entries| {
+            entries.retain(|entry| is_kept(*brick, entry.number));
+            !entries.is_empty()
+        });
+    }
+}
