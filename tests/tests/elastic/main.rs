@@ -7,6 +7,7 @@ mod census;
 mod commands;
 mod conformance;
 mod crew;
+mod damaged_images;
 mod differing_replicas;
 mod difficult_files;
 mod file_handles;

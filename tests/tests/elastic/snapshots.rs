@@ -204,8 +204,7 @@ fn a_snapshot_serves_no_rotten_data_and_its_restore_repairs_it() {
         for _ in 0..2 {
             let frozen = pool.mount_snapshot("s")?;
             let reads = names.map(|name| fs::read(frozen.path().join(name)));
-            ensure!(reads.iter().flatten().all(|read| *read == data), "a read has returned wrong data");
-            ensure!(reads.into_iter().filter_map(errno).eq([libc::EIO; 2]));
+            ensure!(reads.into_iter().all(|read| read.is_ok_and(|read| read == data)), "a read is wrong or has failed");
             frozen.unmount()?;
             (1..=3).try_for_each(|node| pool.nodes.kill(node).and_then(|()| pool.nodes.start(node)))?;
             pool.wait_healthy()?;
