@@ -231,12 +231,13 @@ impl Snapshots {
         self.creating.as_ref().map(|it| it.number).or(self.restoring.as_ref().map(|it| it.number))
     }
 
-    /// Whether a brick may delete its image of this number. A node that is behind knows of no later numbers.
-    pub fn is_garbage(&self, number: u64, brick: BrickId) -> bool {
-        let holds = |it: &Snapshot| it.number == number && it.holders.iter().flatten().any(|holder| holder.0 == brick);
+    /// Whether a brick may delete its image of this number. A node that is behind knows of no later numbers. The image of a
+    /// brick that is no holder stays too, because it may just have been healed.
+    pub fn is_garbage(&self, number: u64) -> bool {
+        let is_listed = self.all.iter().any(|it| it.number == number);
         let is_known =
             number <= self.last_number && self.unknown.is_none_or(|(after, to)| number <= after || number > to);
-        is_known && Some(number) != self.working_on() && Some(number) != self.restored && !self.all.iter().any(holds)
+        is_known && Some(number) != self.working_on() && Some(number) != self.restored && !is_listed
     }
 
     /// Makes this the state of a cluster that is restored from a backup.

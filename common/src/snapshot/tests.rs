@@ -109,12 +109,12 @@ fn only_images_that_the_state_has_known_are_garbage() {
     let mut cluster = Cluster::new(2);
     let (deleted, kept) = (cluster.take("deleted", None, 0), cluster.take("kept", None, 0));
     cluster.act(SnapshotAction::Delete { name: "deleted".into() }).unwrap();
-    let (mut snapshots, [other, holder]) = (cluster.volume().snapshots.clone(), [0, 1].map(|nth| BrickId([nth; 16])));
-    assert!(snapshots.is_garbage(deleted, holder) && snapshots.is_garbage(kept, other));
-    assert!(!snapshots.is_garbage(kept, holder) && !snapshots.is_garbage(kept + 1, holder));
+    let mut snapshots = cluster.volume().snapshots.clone();
+    assert!(snapshots.is_garbage(deleted));
+    assert!(!snapshots.is_garbage(kept) && !snapshots.is_garbage(kept + 1));
     snapshots.note_backup_restored(1_000);
     let failed = snapshots.next_number(2_000);
-    assert!(!snapshots.is_garbage(kept + 1, holder) && snapshots.is_garbage(failed, holder));
+    assert!(!snapshots.is_garbage(kept + 1) && snapshots.is_garbage(failed));
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn a_restore_changes_nothing_until_all_bricks_are_ready_and_leaves_out_those_wit
         cluster.act(SnapshotAction::Staged { number: 2, brick: BrickId([nth; 16]) }).unwrap();
     }
     let VolumeState { map, snapshots, .. } = cluster.volume();
-    assert!(map.id != before.id && snapshots.all[0].is_safe(map) && !snapshots.is_garbage(2, BrickId([0; 16])));
+    assert!(map.id != before.id && snapshots.all[0].is_safe(map) && !snapshots.is_garbage(2));
     assert_eq!((&map.sets[0].in_sync[..], map.sets[0].fresh.len()), (&[BrickId([1; 16])][..], 1));
 }
 

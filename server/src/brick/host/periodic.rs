@@ -39,6 +39,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(TICK, |_, shard, round| shard.probes.run(&shard.volume, round));
     timers.every(TICK, |_, shard, _| quotas::tick_usage(&shard.volume));
     timers.every(TICK, |_, shard, _| block_on(quotas::watch::run(&shard.volume, &shard.ways.propose)));
+    timers.every(TICK, |_, shard, _| snapshots::healing::tick(&shard.volume, &shard.ways.propose));
     timers.every(FLUSH_TICK, |_, shard, _| upkeep::flush(&shard.volume));
     timers.every_or_at_new_map(TICK, |_, shard, round| {
         checksums::tick(&shard.volume, Checkpoint::in_round(round, CHECKPOINT_TICKS));

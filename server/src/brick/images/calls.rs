@@ -1,6 +1,7 @@
 //! What nodes ask of a sealed image. It travels as postcard, so the order of variants and fields is the format.
 
 use super::ImageAt;
+use super::exports::{Chunk, Exports, Request};
 use crate::brick::store::checksums::frozen::{FrozenFile, Outline};
 use crate::brick::store::checksums::samples::{SAMPLE_PIECES, Sample};
 use crate::brick::store::checksums::{Checksums, PIECE_BYTES};
@@ -33,6 +34,8 @@ pub enum Ask {
     Outline(Gfid),
     /// One step of the search for the paths of files, from a directory on.
     Paths(Vec<Gfid>, Gfid),
+    /// A part of the image for this brick, which lacks it.
+    Export(BrickId, Request),
 }
 
 /// The answer to the `Ask` of the same name.
@@ -41,10 +44,11 @@ pub enum Reply {
     Sample(Sample),
     Outline(Option<Outline>),
     Paths(Paths),
+    Export(Chunk),
 }
 
 /// Answers for an image on this node. This waits for the disk.
-pub fn answer(image: &ImageAt, ask: Ask) -> Result<Reply, Errno> {
+pub fn answer(image: &ImageAt, ask: Ask, exports: &Exports) -> Result<Reply, Errno> {
     let open = |gfid| FrozenFile::open(&Checksums::of_image(&image.path())?, gfid)?.ok_or(Errno::ESTALE);
     let is_valid =
         |it: &Range<u64>| !it.is_empty() && it.end - it.start <= SAMPLE_PIECES && it.end < u64::MAX / PIECE_BYTES;
@@ -54,6 +58,7 @@ pub fn answer(image: &ImageAt, ask: Ask) -> Result<Reply, Errno> {
         Ask::Paths(files, from) if files.len() <= PATHS_MAX => {
             Reply::Paths(paths::search(&image.path(), &files, from)?)
         }
+        Ask::Export(to, request) => Reply::Export(exports.answer((&image.path(), image.set), to, request)?),
         Ask::Sample(..) | Ask::Paths(..) => return Err(Errno::EINVAL),
     })
 }

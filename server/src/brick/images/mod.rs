@@ -5,10 +5,12 @@
 //! | this one | finds an image, and takes a call to it on this node or another |
 //! | `calls` | the calls and their answers |
 //! | `repair` | reads and repairs a damaged range with the help of the other images |
+//! | `exports` | the images that other bricks are copying |
 //! | `damage` | the known damage in this node's images |
 
 pub mod calls;
 pub mod damage;
+pub mod exports;
 pub mod repair;
 
 use crate::brick::host::lock;
@@ -25,6 +27,7 @@ use brickfs_common::snapshot::Snapshot;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 pub use calls::{Ask, Call, Reply};
 use damage::KnownDamage;
+use exports::Exports;
 use std::collections::HashMap;
 use std::future::ready;
 use std::path::{Path, PathBuf};
@@ -87,6 +90,8 @@ impl ImageAt {
 pub struct Images {
     /// What reads and scrubs have found.
     pub damage: KnownDamage,
+    /// See `Exports`.
+    pub exports: Exports,
     node: NodeId,
     ways: Ways,
     scheduler: Arc<Scheduler>,
@@ -98,7 +103,14 @@ impl Images {
     /// Loads the known damage.
     pub fn new(node: NodeId, ways: &Ways, scheduler: &Arc<Scheduler>) -> Arc<Images> {
         let (damage, lanes) = (KnownDamage::load(&ways.notes), Mutex::default());
-        Arc::new(Images { damage, node, ways: ways.clone(), scheduler: scheduler.clone(), lanes })
+        Arc::new(Images {
+            damage,
+            exports: Exports::default(),
+            node,
+            ways: ways.clone(),
+            scheduler: scheduler.clone(),
+            lanes,
+        })
     }
 
     fn find_local(&self, is_it: impl Fn(&Snapshot) -> bool, is_on: impl Fn(SetId, BrickId) -> bool) -> Option<ImageAt> {
@@ -130,7 +142,8 @@ impl Images {
         let (Some(image), Ok(place)) = (image, places.clone().try_acquire_owned()) else {
             return Box::pin(ready(Err(Stop::UNAVAILABLE)));
         };
-        let answer = lane.run(move || (calls::answer(&image, ask), place).0);
+        let exports = self.exports.clone();
+        let answer = lane.run(move || (calls::answer(&image, ask, &exports), place).0);
         Box::pin(async move { answer.await.unwrap_or(Err(Errno::EIO)).map_err(Stop::from) })
     }
 

@@ -24,14 +24,15 @@ use std::path::Path;
 /// returns the first.
 pub fn collect_garbage(volume: &VolumeState, node: NodeId) -> anyhow::Result<()> {
     let (snapshots, mut result) = (&volume.snapshots, Ok(()));
-    for member in volume.with_drained().members().filter(|member| member.node == node) {
+    for member in volume.with_drained().bricks().filter(|member| member.node == node) {
         let brick = Path::new(&member.path);
         // Another disk may be mounted there.
         if !format::read_identity(brick).is_ok_and(|it| it.is_some_and(|it| it.brick == member.brick)) {
             continue;
         }
         let mut garbage = images::numbered(brick.join(IMAGES_DIR))?;
-        garbage.retain(|(number, _)| snapshots.is_garbage(*number, member.brick));
+        garbage.extend(images::numbered(brick.join(images::HEALING_DIR))?);
+        garbage.retain(|(number, _)| snapshots.is_garbage(*number));
         let previous = images::numbered(brick.join(swap::PREVIOUS_DIR))?;
         for (_, path) in garbage.into_iter().chain(previous.into_iter().filter(|it| it.0 <= snapshots.dropped_up_to)) {
             result = result.and(images::remove(&path).with_context(|| format!("cannot delete {}", path.display())));

@@ -8,6 +8,8 @@ use super::manager::{self, VersionedMap};
 use super::mount::session::Inbox;
 use super::network;
 use super::process::{Process, node_id, node_index};
+use crate::brick::images::exports::Exports;
+use crate::brick::images::{ImageAt, calls};
 use crate::brick::lifecycle::open::{Machine, open_store, open_volume};
 use crate::brick::lifecycle::snapshots::collect_garbage;
 use crate::brick::lifecycle::ways::Ways;
@@ -52,6 +54,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Server {
     pub volume: Volume,
     ways: Ways,
+    exports: Exports,
     cluster: Arc<Cluster>,
 }
 
@@ -60,6 +63,11 @@ impl Server {
     pub async fn answer(&self, set: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
         match call {
             PeerCall::Stripe(call) => stripes::pieces::serve(&self.volume, set, *call).await,
+            PeerCall::Image(call) => {
+                let held = self.volume.world().volume_state().map(|state| ImageAt::all_on(&state, call.brick));
+                let image = held.into_iter().flatten().find(|it| it.number == call.number).ok_or(Stop::UNAVAILABLE)?;
+                Ok(PeerReply::Image(calls::answer(&image, call.ask, &self.exports)?))
+            }
             call => self.volume.serve_peer(set, call).await,
         }
     }
@@ -255,7 +263,7 @@ pub async fn run(process: Arc<Process>) {
     if !process.is_alive() {
         return;
     }
-    let server = Server { volume, ways, cluster: process.cluster.clone() };
+    let server = Server { volume, ways, exports: Exports::default(), cluster: process.cluster.clone() };
     *lock(&process.server) = Some(server.clone());
     every(&process, 100, async |Server { volume, ways, .. }| {
         upkeep::tick_replicas(&volume);
@@ -267,6 +275,8 @@ pub async fn run(process: Arc<Process>) {
         // What fails is left for the next time, and the oracle waits for that.
         let state = server.volume.world().volume_state().filter(|it| !it.snapshots.is_unused());
         state.iter().for_each(|state| drop(collect_garbage(state, node)));
+        server.exports.close_idle();
+        snapshots::healing::tick(&server.volume, &server.ways.propose);
     });
     every(&process, 1_000, async |server| quotas::tick_usage(&server.volume));
     every(&process, 1_000, async |server| quotas::watch::run(&server.volume, &server.ways.propose).await);

@@ -220,7 +220,7 @@ impl Work<'_> {
             Err(error) if is_transient(error) || !image.path().exists() => return Err(error),
             Err(error) => Batch { error: Some(format!("cannot list its files: {error}")), ..Batch::default() },
         };
-        let is_kept = site.state().is_some_and(|it| !it.snapshots.is_garbage(image.number, site.member.brick));
+        let is_kept = site.state().is_some_and(|it| !it.snapshots.is_garbage(image.number));
         if !is_kept {
             return Ok(());
         }

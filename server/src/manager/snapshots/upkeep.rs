@@ -30,6 +30,7 @@ pub async fn run(node: Arc<Node>, bricks: Arc<Bricks>) {
             _ = ticks.tick() => {}
             Ok(()) = changes.changed() => {}
         }
+        bricks.host().images().exports.close_idle();
         let Ok(state) = node.state() else { continue };
         workers.retain(|name, _| state.volumes.contains_key(name));
         for (name, volume) in state.volumes.iter().filter(|(_, volume)| !volume.snapshots.is_unused()) {

@@ -104,15 +104,28 @@ impl Disks {
         self.read_brick(self.bricks[&set].root)
     }
 
-    /// The numbers of the brick's snapshot images.
+    /// The numbers of the brick's snapshot images, unfinished ones included.
     pub fn images(&self, set: SetId) -> BTreeSet<u64> {
-        let names = self.own(set, "snapshots").into_iter().flat_map(|dir| self.inodes[dir].entries.keys());
+        let dirs = ["snapshots", "snapshots/healing"].into_iter().filter_map(|dir| self.own(set, dir));
+        let names = dirs.flat_map(|dir| self.inodes[dir].entries.keys()).filter(|name| *name != b"healing");
         names.map(|name| String::from_utf8_lossy(name).parse().expect("an image has a number")).collect()
     }
 
     /// One of them.
     pub fn image(&self, set: SetId, number: u64) -> Option<Fs> {
         self.own(set, &format!("snapshots/{number}")).map(|root| self.read_brick(root))
+    }
+
+    /// Damages a file in one of them.
+    pub fn corrupt_image(
+        &mut self,
+        (set, number): (SetId, u64),
+        gfid: Gfid,
+        offset: u64,
+        how: super::content::Corruption,
+    ) {
+        let inode = self.image(set, number).unwrap().inodes[&gfid].number;
+        self.inodes[inode].data.corrupt(offset, how);
     }
 
     fn read_brick(&self, root: Number) -> Fs {

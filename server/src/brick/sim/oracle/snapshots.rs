@@ -12,6 +12,7 @@ use brickfs_common::cluster::command::snapshot_restore::lacking_sources;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::snapshot::Snapshot;
 use brickfs_common::snapshot::drained;
+use brickfs_common::snapshot::healing::missing;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -19,6 +20,9 @@ use std::sync::Arc;
 pub fn unrest(cluster: &Cluster) -> Option<String> {
     let volume = cluster.manager.volume();
     let check = |set: &SetMap, member: &MemberMap| {
+        if let Some(snapshot) = missing(&volume, set.id, member).first() {
+            return Some(format!("{} has not healed its image of {}", member.path, snapshot.name));
+        }
         let held = volume.snapshots.all.iter().filter(|it| it.copies(&volume.map, set.id).any(|it| it == member));
         let wanted: BTreeSet<u64> = held.map(|it| it.number).collect();
         let found = cluster.nodes[node_index(member.node)].disks.lock().images(set.id);

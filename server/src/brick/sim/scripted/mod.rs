@@ -10,6 +10,7 @@ mod edited_bricks;
 mod failover;
 mod fencing;
 mod file_handles;
+mod image_heals;
 mod inheritance;
 mod leases;
 mod leases_in_moves;

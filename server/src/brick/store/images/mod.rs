@@ -32,6 +32,9 @@ use rustix::fs::OFlags;
 use std::io;
 use std::path::{Path, PathBuf};
 
+/// Where a brick builds the images that it copies from other bricks.
+pub const HEALING_DIR: &str = ".brickfs/snapshots/healing";
+
 /// What an image keeps of its brick's `.brickfs`.
 const KEPT: [&str; 8] = ["ledger", "handles", "orphans", "limbo", "claims", "pending", "commits", "parked"];
 

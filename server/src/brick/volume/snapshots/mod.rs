@@ -5,11 +5,13 @@
 //! | `cut` | the coordinator: has all bricks prepare, holds all sets, and commits the snapshot |
 //! | `convergence` | decides when an image is ready, and when writers are slowed down for it |
 //! | `imaging` | makes the image of one brick |
+//! | `healing` | copies the images that a brick lacks from the other bricks of its set |
 //!
 //! This file has the calls between the coordinator and the bricks. They go to single bricks, backups included.
 
 mod convergence;
 pub mod cut;
+pub mod healing;
 mod imaging;
 
 use super::recovery::transactions;

@@ -9,6 +9,7 @@
 //! - `place`: directories that move, by way of the limbo: from there a start finds them whatever a crash has cut;
 //! - `data`: bytes of a file; what is a hole stays one;
 //! - `offer`: the digests that spare a heal equal data;
+//! - `transfer`: copies the image of a snapshot to another brick;
 //! - `aside`: what a hand has put in the way;
 //! - `walk`: all keys, those that changed after a time, space;
 //! - `digest`, `look`: what members are compared by, key by key and portion by portion.
@@ -33,6 +34,7 @@ pub mod look;
 mod object;
 pub(super) mod offer;
 mod place;
+pub mod transfer;
 pub mod walk;
 
 #[cfg(test)]
