@@ -83,6 +83,7 @@ use replicas::ReplicaOrder;
 use reset_set::ResetOrder;
 use resize::add::AddOrder;
 use resize::survey::{SurveyOrder, Surveys};
+use snapshots::copies;
 use startup::Opened;
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -361,7 +362,7 @@ impl Manager {
             AdminCall::VolumeScrubStatus { name, find_paths } => scrub::commands::report(self, &name, find_paths)?,
             AdminCall::VolumeJobs { name } => AdminResult::Jobs(reports::jobs(self, &name)?),
             AdminCall::VolumeScrubAccept { name, path } => scrub::commands::accept(self, &name, &path)?,
-            AdminCall::Snapshot { volume, .. } => AdminResult::Snapshots(Box::new((&*self.volume(&volume)?).into())),
+            AdminCall::Snapshot { volume, .. } => AdminResult::Snapshots(copies::report(self, &volume)?.into()),
             AdminCall::VolumeQuota { name, order } => AdminResult::Quotas(quotas::report(self, &name, &order)?),
             AdminCall::VolumeHeal { name } => AdminResult::Heal(heal::info::report(self, &name)?),
             AdminCall::VolumeHealBegin { name, action, job, from } => {

@@ -1,5 +1,6 @@
 //! The manager's part in snapshots: the operator's commands here, and the background work in its modules.
 
+pub(super) mod copies;
 mod drained;
 pub(super) mod restore;
 pub(super) mod scheduler;

@@ -81,7 +81,11 @@ fn holders(volume: &VolumeState) -> Vec<(SetId, &MemberMap, Trees)> {
 }
 
 /// Nodes that do not answer, or run an older release, are left out.
-fn ask_all<T: DeserializeOwned>(manager: &Manager, volume: &VolumeState, order: &BrickOrder) -> anyhow::Result<Vec<T>> {
+pub(super) fn ask_all<T: DeserializeOwned>(
+    manager: &Manager,
+    volume: &VolumeState,
+    order: &BrickOrder,
+) -> anyhow::Result<Vec<T>> {
     let is_there = |node: &NodeId| *node == manager.node.id || manager.node.peers.is_reachable(*node);
     let nodes: BTreeSet<NodeId> = volume.members().map(|member| member.node).filter(is_there).collect();
     let orders = nodes.into_iter().map(|node| (node, order.clone())).collect();

@@ -1,0 +1,35 @@
+//! Counts only the images on working bricks for `snapshot list`. The cluster state keeps a dead brick until it is replaced.
+
+use super::space::ask_all;
+use crate::manager::{BrickOrder, Manager};
+use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::health::BrickStatus;
+use brickfs_common::ids::BrickId;
+use brickfs_common::snapshot::report::SnapshotReport;
+use serde::de::IgnoredAny;
+use std::collections::BTreeSet;
+
+/// The snapshots of a volume. This waits for its nodes.
+pub fn report(manager: &Manager, name: &str) -> anyhow::Result<SnapshotReport> {
+    let volume = manager.volume(name)?;
+    let (mut report, map) = (SnapshotReport::from(&*volume), volume.map.with_drained());
+    let working = if report.snapshots.is_empty() { BTreeSet::new() } else { working_bricks(manager, &volume)? };
+    for (row, snapshot) in report.snapshots.iter_mut().zip(&volume.snapshots.all) {
+        let count = |set| snapshot.copies(&map, set).filter(|member| working.contains(&member.brick)).count();
+        row.copies = snapshot.sets().map(count).min().unwrap_or(0);
+    }
+    Ok(report)
+}
+
+fn working_bricks(manager: &Manager, state: &VolumeState) -> anyhow::Result<BTreeSet<BrickId>> {
+    let (volume, applied) = (state.map.id, manager.state()?.applied);
+    let mut working: BTreeSet<BrickId> = state.map.drained_sets().into_iter().flat_map(|set| set.in_sync).collect();
+    if state.started {
+        let statuses: Vec<BrickStatus> = ask_all(manager, state, &BrickOrder::Status { volume, applied })?;
+        working.extend(statuses.iter().filter(|status| status.online).map(|status| status.brick));
+    } else {
+        let disks: Vec<(BrickId, IgnoredAny)> = ask_all(manager, state, &BrickOrder::Disks { volume, applied })?;
+        working.extend(disks.iter().map(|(brick, _)| *brick));
+    }
+    Ok(working)
+}
