@@ -7,6 +7,7 @@ use crate::door::Door;
 use crate::output::{confirm, print_done};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeStatus};
+use brickfs_common::health::{Cause, Problem};
 use std::time::{Duration, Instant};
 
 /// Between two looks.
@@ -39,6 +40,7 @@ pub fn replace(global: &Global, door: &Door, order: &ReplaceBrick) -> anyhow::Re
 /// Another disk for a brick.
 pub fn reset(global: &Global, door: &Door, order: &ResetBrick) -> anyhow::Result<()> {
     let ResetBrick { name, brick, force, no_wait, no_compare } = order;
+    warn_of_missing_images(door, name, brick);
     confirm(global, &format!("{brick} will be emptied and refilled from the other replicas. Continue?"))?;
     call(
         door,
@@ -54,6 +56,29 @@ pub fn reset(global: &Global, door: &Door, order: &ResetBrick) -> anyhow::Result
     }
     wait_until_in_sync(global, door, name, brick)?;
     print_done(global, &format!("{brick} is in sync."))
+}
+
+/// A brick as the cluster writes it.
+fn normalise(brick: &str) -> String {
+    brick.split('/').filter(|part| !matches!(*part, "" | ".")).collect::<Vec<_>>().join("/")
+}
+
+/// Snapshots do not prevent a reset, although it can drop their last images.
+fn warn_of_missing_images(door: &Door, name: &str, brick: &str) {
+    let Ok(AdminResult::Status(status)) = call(door, &AdminCall::VolumeStatus { name: name.to_owned() }) else {
+        return;
+    };
+    let brick = normalise(brick);
+    let set = status.bricks.iter().find(|it| format!("{}:{}", it.node, it.path) == brick).map(|it| it.set);
+    let is_of_other =
+        |it: &&Problem| it.cause == Cause::ImagesMissing && it.set == set && it.brick.as_ref() != Some(&brick);
+    for problem in status.problems.iter().filter(is_of_other) {
+        eprintln!("brickctl: warning: {}, so {brick} may hold the last copy", problem.describe());
+    }
+}
+
+fn find_problem<'a>(status: &'a VolumeStatus, brick: &str, cause: Cause) -> Option<&'a Problem> {
+    status.problems.iter().find(|it| it.cause == cause && it.brick.as_deref() == Some(brick))
 }
 
 /// How far a brick is.
@@ -85,7 +110,11 @@ fn progress_of(status: &VolumeStatus, brick: &str, age: Duration) -> Progress {
     let what = match (&report.error, is_copied) {
         (Some(_), _) if age < OPENS_WITHIN => "is being opened".to_owned(),
         (Some(error), _) => format!("is waiting: {error}"),
-        (None, true) => "is catching up".to_owned(),
+        (None, true) => match [Cause::JobFailing, Cause::ImagesMissing].map(|it| find_problem(status, brick, it)) {
+            [Some(failure), _] => format!("is waiting: {}", failure.message),
+            [None, Some(images)] => format!("is catching up ({})", images.message),
+            [None, None] => "is catching up".to_owned(),
+        },
         (None, false) => return Progress::Idle,
     };
     Progress::OnItsWay(what, report.left)
@@ -105,8 +134,7 @@ fn why_idle(door: &Door, name: &str, brick: &str) -> String {
 }
 
 fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> anyhow::Result<()> {
-    // As the cluster writes it.
-    let brick = &brick.split('/').filter(|part| !matches!(*part, "" | ".")).collect::<Vec<_>>().join("/");
+    let brick = &normalise(brick);
     let start = Instant::now();
     let (mut said, mut said_at, mut heard_at) = (None, start, start);
     loop {
@@ -123,7 +151,14 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
         };
         heard_at = Instant::now();
         let (what, left) = match progress_of(&status, brick, start.elapsed()) {
-            Progress::InSync => return Ok(()),
+            Progress::InSync => {
+                if global.output == Format::Text && find_problem(&status, brick, Cause::ImagesMissing).is_some() {
+                    eprintln!(
+                        "brickctl: {brick} is still copying snapshots: keep the other bricks until the volume is healthy"
+                    );
+                }
+                return Ok(());
+            }
             Progress::Gone => bail!("{brick} is no longer part of volume '{name}': the replacement was cancelled"),
             Progress::OnItsWay(what, left) => (what, left),
             Progress::Idle => (why_idle(door, name, brick), None),
