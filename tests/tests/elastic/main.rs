@@ -11,6 +11,7 @@ mod damaged_images;
 mod differing_replicas;
 mod difficult_files;
 mod file_handles;
+mod image_heals;
 mod inodes;
 mod lifetime;
 mod long_comparisons;

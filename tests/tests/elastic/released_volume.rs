@@ -9,6 +9,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::file_handles::TreeHandles;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::Need;
+use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
 use brickfs_tests::quota;
 use brickfs_tests::run::{project_dir, shell};
 use brickfs_tests::scrub::{Scrub, flip};
@@ -104,7 +105,7 @@ fn a_volume_stored_by_0_3_0_keeps_its_quota_snapshot_and_checksums() {
             let paths = ["b1", "b2"].map(|brick| fixture.link.join(brick).join(name));
             flip(paths.iter().find(|path| path.is_file()).context(name)?, offset)?;
         }
-        let cluster = Cluster::empty(&dir)?;
+        let mut cluster = Cluster::empty(&dir)?;
         let live = cluster.second_mount("live", &["-o", "strict"])?;
         fixture.must_list(&live.path().join("tree"), "listing.txt")?;
         for (name, _) in damaged {
@@ -126,8 +127,25 @@ fn a_volume_stored_by_0_3_0_keeps_its_quota_snapshot_and_checksums() {
         let restored = cluster.second_mount("restored", &["-o", "strict"])?;
         fixture.must_list(restored.path(), "snapshot.txt")?;
         scrub.must_find_nothing()?;
-        restored.unmount()
+        restored.unmount().and(cluster.stop_brickd())?;
+        move_to_new_bricks(&fixture, &dir, cluster.dir().join("node-1/state"))
     });
+}
+
+/// Adds replicas on a second node, and removes the bricks that have the stored images.
+fn move_to_new_bricks(fixture: &Fixture, dir: &Path, state: PathBuf) -> anyhow::Result<()> {
+    let (mut nodes, address) = (Nodes::none(dir)?, format!("127.0.0.1:{}", free_port()?));
+    nodes.add_at(Place { address, words_before: Vec::new(), args: Vec::new() }, Some(state))?;
+    nodes.add(&[]).and_then(|_| nodes.join_all())?;
+    let volume = |command: &str, args: &[&str]| nodes.brickctl(1, &[&["volume", command, VOLUME], args].concat())?.ok();
+    let old = ["b1", "b2"].map(|name| brick_on(1, &fixture.link.join(name)));
+    let new = ["c1", "c2"].map(|name| brick_on(2, &dir.join(name)));
+    volume("add-brick", &["--replica=2", "--force", &new[0], &new[1]])?;
+    eventually_ok("the images are healed", crate::pool::PATIENCE, || volume("status", &["--check"]))?;
+    volume("stop", &[])?;
+    volume("remove-brick", &["--replica=1", &old[0], &old[1], "force"])?;
+    let snapshot = Mount::start(&nodes.socket(2), &format!("node-2:/{VOLUME}@before"), &dir.join("healed"), &[])?;
+    fixture.must_list(snapshot.path(), "snapshot.txt").and(snapshot.unmount())
 }
 
 /// The fixture's quota has reached its limit of inodes. It refuses another one until stored files are deleted.

@@ -118,8 +118,8 @@ fn a_snapshot_outlasts_overwrites_a_rebalance_a_replaced_brick_and_a_dead_node()
             (!info.contains(&bricks[0])).then_some(()).context(info)
         })?;
         pool.wait_healthy()?;
-        must_hold(&expected, pool.mount_snapshot("early")?)?;
-        pool.must_refuse("replace-brick", &[&bricks[1], &new(1), "--force"], "last copy of snapshot 'early'")
+        pool.volume("replace-brick", &[&bricks[1], &new(1), "--force"])?.ok()?;
+        must_hold(&expected, pool.mount_snapshot("early")?)
     });
 }
 
