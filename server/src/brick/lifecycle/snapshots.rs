@@ -137,6 +137,9 @@ pub fn stage_restore(
         ensure!(clone.last_error().is_none(), "its image is damaged: restore another snapshot");
         clone.begin_reserving(&reserved);
         run_pass(&mut clone)?;
+        if !volume.quotas.all.is_empty() {
+            image.estimate_usage(&copy, &is_cancelled)?;
+        }
     }
     clone.finish()?;
     images::seal(&copy)?;
