@@ -197,6 +197,8 @@ impl Imaging {
     }
 
     fn check_brick(&self, shares_blocks: bool) -> Made<()> {
+        // A full disk also fails the test for reflinks.
+        self.check_space()?;
         let (ledger, space) =
             self.site.with(|engine| (engine.disk().checksums().status(), engine.disk().space().unwrap_or_default()))?;
         if !shares_blocks && !self.allows_copy {
@@ -209,7 +211,7 @@ impl Imaging {
                 size(space.available_bytes)
             )));
         }
-        self.check_space()
+        Ok(())
     }
 
     fn check_space(&self) -> Made<()> {
