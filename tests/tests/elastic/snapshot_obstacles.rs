@@ -207,3 +207,24 @@ fn without_the_only_brick_of_a_set_a_stopped_volume_stays_as_it_is() {
         Ok(())
     });
 }
+
+#[test]
+fn a_snapshot_is_restored_although_all_its_images_have_a_file_without_metadata() {
+    case(MOUNT, |case| {
+        let pool = Pool::start(case, 2, 1, 2)?;
+        let mount = pool.mount("mount")?;
+        ["good", "stripped"].iter().try_for_each(|name| fs::write(mount.path().join(name), "text"))?;
+        pool.snapshot("create", &["s", "--copy"])?.ok()?;
+        fs::remove_file(mount.path().join("good"))?;
+        mount.unmount()?;
+        for member in 0..2 {
+            let file = shell(r#"printf %s "$1"/.brickfs/snapshots/*/stripped"#, &[&pool.path(0, member)])?.ok()?;
+            rustix::fs::removexattr(file, "trusted.brickfs.meta")?;
+        }
+        restore(&pool, "s")?;
+        let mount = pool.mount("mount")?;
+        ensure!(fs::read(mount.path().join("good"))? == b"text");
+        ensure!(errno(fs::read(mount.path().join("stripped"))) == Some(libc::EIO));
+        mount.unmount()
+    });
+}

@@ -10,6 +10,7 @@ use crate::brick::store::renew::find_brick;
 use crate::brick::store::{BrickStore as _, Space, format, fs};
 use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::command::snapshot_restore::lacking_sources;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
@@ -68,6 +69,11 @@ pub fn find_missing(volume: &VolumeState, node: NodeId) -> Vec<(u64, BrickId)> {
 )]
 struct LacksSpace;
 
+/// An image has damaged metadata. If that is of files only, `stage_restore` accepts it from a set's last source.
+#[derive(Debug, thiserror::Error)]
+#[error("its image is damaged: restore another snapshot")]
+pub struct DamagedImage;
+
 /// Whether `stage_restore` has failed because the disk is too full.
 pub fn lacks_space(error: &anyhow::Error) -> bool {
     error.is::<LacksSpace>()
@@ -120,7 +126,8 @@ pub fn stage_restore(
     let has_checksums = image.as_ref().is_some_and(|image| image.checksums().is_on());
     let mut clone = images::create(&copy, &identity, now, has_checksums)?;
     if let Some(mut image) = image {
-        if snapshot.copies(map, set.id).count() == 1 {
+        clone.keep_damaged_names();
+        if lacking_sources(volume, &[member.brick].into()).is_some() {
             clone.keep_damaged_records();
         }
         let reserved = Reservations::load(&image.path);
@@ -134,7 +141,7 @@ pub fn stage_restore(
         run_pass(&mut clone)?;
         clone.begin_pass(KeySet::default());
         run_pass(&mut clone)?;
-        ensure!(clone.last_error().is_none(), "its image is damaged: restore another snapshot");
+        ensure!(clone.last_error().is_none(), DamagedImage);
         clone.begin_reserving(&reserved);
         run_pass(&mut clone)?;
         if !volume.quotas.all.is_empty() {

@@ -1,13 +1,13 @@
 //! A node's part in a restore. It stages its own bricks, and the Raft leader gives up on those of unreachable nodes.
 
-use crate::brick::lifecycle::snapshots::{lacks_space, stage_restore};
+use crate::brick::lifecycle::snapshots::{DamagedImage, lacks_space, stage_restore};
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::ticks::every;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::command::snapshot_restore::{lacking_sources, skipped};
-use brickfs_common::cluster::map::MemberMap;
+use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{BrickId, VolumeId};
 use brickfs_common::snapshot::{Restore, drained};
@@ -55,10 +55,37 @@ pub(super) fn stage(node: &Arc<Node>, bricks: &Bricks, volume: &VolumeState, res
             Err(error) if lacks_space(&error) || !can_skip(node) => {
                 SnapshotAction::Fail { number, reason: reason(error) }
             }
+            Err(error) if error.is::<DamagedImage>() && may_become_last_source(node, volume, set, member.brick) => {
+                for away in
+                    set.members.iter().filter(|it| awaited.contains(&it.brick) && node.peers.is_known_away(it.node))
+                {
+                    block_on(send(
+                        node,
+                        volume,
+                        SnapshotAction::Skip { number, brick: away.brick, reason: unreachable(away) },
+                    ));
+                }
+                continue;
+            }
             Err(error) => SnapshotAction::Skip { number, brick: member.brick, reason: reason(error) },
         };
         block_on(send(node, volume, action));
     }
+}
+
+/// Whether a brick with a damaged image tries again instead of being skipped. If all images of a set are damaged, the
+/// last reachable one in the set's order has to remain. `tried` is the state of the failed attempt.
+fn may_become_last_source(node: &Node, tried: &VolumeState, set: &SetMap, brick: BrickId) -> bool {
+    let earlier = set.members.iter().take_while(|it| it.brick != brick);
+    let away = set.members.iter().filter(|it| node.peers.is_known_away(it.node));
+    let doubtful: BTreeSet<BrickId> = earlier.chain(away).map(|it| it.brick).chain([brick]).collect();
+    let has_no_other = |volume: &VolumeState| lacking_sources(volume, &doubtful).is_some();
+    lacking_sources(tried, &[brick].into()).is_none()
+        && node.state().is_ok_and(|state| state.volume_by_id(tried.map.id).is_some_and(has_no_other))
+}
+
+fn unreachable(member: &MemberMap) -> String {
+    format!("brick {}:{} is unreachable", member.node_name, member.path)
 }
 
 /// Ends the restores that wait for unreachable nodes. Runs until it is dropped.
@@ -100,12 +127,11 @@ fn way_out(
     let away: Vec<&MemberMap> =
         volume.members().filter(|it| awaited.contains(&it.brick) && node.peers.is_known_away(it.node)).collect();
     let absent: BTreeSet<BrickId> = away.iter().map(|member| member.brick).collect();
-    let describe = |it: &MemberMap| format!("brick {}:{} is unreachable", it.node_name, it.path);
     let (lacking, needs_all) = (lacking_sources(volume, &absent).unwrap_or_default(), !can_skip(node));
     if let Some(needed) = away.iter().find(|it| needs_all || lacking.contains(&it.brick)) {
-        let reason = format!("{}, and the restore needs it: start brickd on {}", describe(needed), needed.node_name);
+        let reason = format!("{}, and the restore needs it: start brickd on {}", unreachable(needed), needed.node_name);
         return Some((FAIL_AFTER + worked, vec![SnapshotAction::Fail { number, reason }]));
     }
-    let skips = away.iter().map(|it| SnapshotAction::Skip { number, brick: it.brick, reason: describe(it) });
+    let skips = away.iter().map(|it| SnapshotAction::Skip { number, brick: it.brick, reason: unreachable(it) });
     (absent == awaited).then(|| (SKIP_AFTER, skips.collect()))
 }

@@ -67,6 +67,7 @@ pub struct TreeClone {
     copied: (u64, u64),
     has_checksums: bool,
     starts_bare: bool,
+    keeps_damaged_names: bool,
     keeps_damaged_records: bool,
     /// The file whose write-back this pass has started last.
     written_back: Option<Gfid>,
@@ -91,6 +92,7 @@ impl TreeClone {
             progress: 0.0,
             copied: (0, 0),
             has_checksums,
+            keeps_damaged_names: false,
             keeps_damaged_records: false,
             written_back: None,
         })
@@ -99,7 +101,12 @@ impl TreeClone {
     /// Lets a file with damaged metadata become a name that gives EIO, instead of failing the pass. This is for a source
     /// that no replica can stand in for.
     pub fn keep_damaged_records(&mut self) {
-        self.keeps_damaged_records = true;
+        (self.keeps_damaged_names, self.keeps_damaged_records) = (true, true);
+    }
+
+    /// Accepts only the names that `keep_damaged_records` has left in the source.
+    pub fn keep_damaged_names(&mut self) {
+        self.keeps_damaged_names = true;
     }
 
     /// Begins a last pass that allocates the source's reservations and the `listed` ones.
@@ -226,7 +233,7 @@ impl TreeClone {
             return self.copy_data(source, gfid, start..end);
         }
         let content = match source.read(|store| store.read_key(&key, 0)) {
-            Err(Errno::EIO) if self.keeps_damaged_records => return self.copy_damaged(source, &key),
+            Err(Errno::EIO) if self.keeps_damaged_names => return self.copy_damaged(source, &key),
             read => read?.1,
         };
         self.copied.0 += u64::from(may_fetch);
@@ -257,7 +264,7 @@ impl TreeClone {
     /// EIO unless the key is unreadable because a file's metadata is damaged. Its names get files without metadata.
     fn copy_damaged(&mut self, source: &mut impl Source, key: &Key) -> Result<(), Errno> {
         match key {
-            Key::Object { gfid } if self.image.lacks_object(gfid) => {
+            Key::Object { gfid } if self.keeps_damaged_records && self.image.lacks_object(gfid) => {
                 let handle =
                     source.read(|store| Ok(store.path().join(DOT_DIR).join("handles").join(handle_path(gfid))))?;
                 let record = self.image.read_meta_at(handle.as_os_str().as_encoded_bytes());
