@@ -91,6 +91,8 @@ causes! {
         "remove that cause; the job then continues by itself, as 'brickctl volume jobs VOLUME' shows";
     ScheduleFailing, "schedule-failing", Degraded,
         "remove that cause; the schedule tries again within 10 minutes, or at once after 'brickctl snapshot schedule'";
+    DrainedImageMissing, "drained-image-missing", Degraded,
+        "removed bricks are not healed: copy what you need from that snapshot, and delete it or let it expire";
     DrainedBrickDown, "drained-brick-down", Degraded,
         "bring back its node and its disk, or give up its images with 'brickctl snapshot drop-brick VOLUME BRICK'";
     ImagesMissing, "images-missing", Degraded,

@@ -9,7 +9,7 @@
 //!
 //! A drained set is kept as a `SetMap` whose `in_sync` lists the bricks that are available.
 
-use super::Snapshot;
+use super::{Snapshot, healing};
 use crate::cluster::command::snapshot::SnapshotRefusal;
 use crate::cluster::map::{MemberMap, SetMap, VolumeMap};
 use crate::cluster::state::{ClusterState, VolumeState};
@@ -128,13 +128,23 @@ pub fn for_restore(volume: &VolumeState) -> VolumeState {
     snapshot.map_or_else(|| volume.clone(), |snapshot| rejoined(volume, snapshot))
 }
 
-/// One fault for each drained brick that snapshots need and that is unavailable.
+/// One fault for each drained brick that snapshots need, and that is unavailable or lacks images. Nothing heals it.
 pub(crate) fn faults(volume: &VolumeState) -> Vec<Fault> {
-    let mut faults = Vec::new();
+    let (all, mut faults) = (volume.with_drained(), Vec::new());
     for set in volume.map.drained_sets().iter().filter(|set| count_snapshots(volume, set.id) > 0) {
-        for MemberMap { node_name, path, .. } in set.members.iter().filter(|it| !set.in_sync.contains(&it.brick)) {
-            let message = format!("the removed brick {node_name}:{path} holds images of snapshots, and is unavailable");
-            faults.push(Fault::new(Cause::DrainedBrickDown, message));
+        for member in &set.members {
+            let brick = format!("the removed brick {}:{}", member.node_name, member.path);
+            if !set.in_sync.contains(&member.brick) {
+                faults.push(Fault::new(
+                    Cause::DrainedBrickDown,
+                    format!("{brick} holds images of snapshots, and is unavailable"),
+                ));
+            } else if let Some(snapshot) = healing::missing(&all, set.id, member).first() {
+                faults.push(Fault::new(
+                    Cause::DrainedImageMissing,
+                    format!("{brick} lacks its image of snapshot '{}'", snapshot.name),
+                ));
+            }
         }
     }
     faults

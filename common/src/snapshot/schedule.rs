@@ -186,18 +186,37 @@ pub(crate) fn lacks_space(reason: &str) -> bool {
 
 /// After a scheduled snapshot has failed for lack of space, deletes what a working schedule would have deleted by now.
 /// A series loses only one snapshot by age in each period, so a jump of the clock costs no more than it does otherwise.
+/// The volume's newest snapshot stays: see `last_resort`.
 pub(crate) fn expire_for_space(volume: &mut VolumeState, now_ms: u64) {
     let mut starved: BTreeMap<Period, u64> = volume.map.internal(STARVED);
-    for (period, kept) in Retention::of(volume).series() {
+    for (period, _) in Retention::of(volume).series() {
         expire(volume, period);
         let now = period.index(now_ms);
-        let is_over = |it: &&Snapshot| it.servers.is_none() && period.index(it.created_ms) + kept as u64 <= now;
-        let oldest = snapshots_of(volume, period).find(is_over).map(|it| it.number);
+        let oldest = snapshots_of(volume, period).find(|it| is_overdue(volume, it, now_ms)).map(|it| it.number);
+        let oldest = oldest.filter(|number| volume.snapshots.all.last().is_some_and(|it| it.number != *number));
         if oldest.is_some() && is_due(volume, period, now_ms) && starved.insert(period, now) != Some(now) {
             volume.snapshots.all.retain(|snapshot| Some(snapshot.number) != oldest);
         }
     }
     volume.map.set_internal(STARVED, &starved);
+}
+
+/// Whether a working schedule would have deleted a snapshot by now.
+fn is_overdue(volume: &VolumeState, snapshot: &Snapshot, now_ms: u64) -> bool {
+    let Some(period) = Period::of(snapshot).filter(|_| snapshot.servers.is_none()) else { return false };
+    let kept = Retention::of(volume).count(period) as u64;
+    kept > 0 && period.index(snapshot.created_ms) + kept <= period.index(now_ms)
+}
+
+/// The volume's newest snapshot, if it is the next to expire for lack of space. It may be deleted only if that makes room
+/// for another one, which the node of the full brick has to find out.
+pub fn last_resort(volume: &VolumeState, now_ms: u64) -> Option<&Snapshot> {
+    failure(volume)
+        .filter(|it| lacks_space(&it.reason) && volume.started && volume.snapshots.working_on().is_none())?;
+    let newest = volume.snapshots.all.last().filter(|it| is_overdue(volume, it, now_ms))?;
+    let (period, starved) = (Period::of(newest)?, volume.map.internal::<BTreeMap<Period, u64>>(STARVED));
+    let is_next = snapshots_of(volume, period).count() == 1 && starved.get(&period) != Some(&period.index(now_ms));
+    is_next.then_some(newest)
 }
 
 /// The last failure, if it is one of the schedule's and not of a manual snapshot or a restore.

@@ -105,6 +105,22 @@ fn a_drained_set_survives_a_dead_node_and_is_released_with_its_last_snapshot() {
     });
 }
 
+fn restart_later_and_full(pool: &mut Pool) -> anyhow::Result<()> {
+    pool.nodes.stop(1)?;
+    pool.fill_disk(0, 4 << 10)?;
+
+    let library = shell("faketime -m -f +0 printenv LD_PRELOAD", &[])?.ok()?;
+    let words = [
+        "env",
+        &format!("LD_PRELOAD={}", library.trim()),
+        "FAKETIME=+2h",
+        "FAKETIME_DONT_FAKE_MONOTONIC=1",
+        "NO_FAKE_STAT=1",
+    ];
+    pool.nodes.place_mut(1).words_before = words.map(str::to_owned).to_vec();
+    pool.nodes.start(1)
+}
+
 #[test]
 fn a_schedule_on_a_full_disk_is_unhealthy_until_its_expiry_has_made_room() {
     case(&[MOUNT, &[Need::Program("faketime")]].concat(), |case| {
@@ -115,23 +131,26 @@ fn a_schedule_on_a_full_disk_is_unhealthy_until_its_expiry_has_made_room() {
         pool.snapshot("schedule", &["--hourly", "1", "--copy"])?.ok()?;
         let first = wait_for_list(&pool, "a snapshot is taken", |list| column(list, "series") == json!(["hourly"]))?;
         fs::remove_file(mount.path().join("dump"))?;
-        mount.unmount().and(pool.nodes.stop(1))?;
-        pool.fill_disk(0, 8 << 10)?;
-
-        let library = shell("faketime -m -f +0 printenv LD_PRELOAD", &[])?.ok()?;
-        let words = [
-            "env",
-            &format!("LD_PRELOAD={}", library.trim()),
-            "FAKETIME=+2h",
-            "FAKETIME_DONT_FAKE_MONOTONIC=1",
-            "NO_FAKE_STAT=1",
-        ];
-        pool.nodes.place_mut(1).words_before = words.map(str::to_owned).to_vec();
-        pool.nodes.start(1)?;
+        mount.unmount()?;
+        restart_later_and_full(&mut pool)?;
         wait_for_problem(&pool, "schedule-failing")?;
         let is_new = |list: &Value| ![json!([]), column(&first, "name")].contains(&column(list, "name"));
         wait_for_list(&pool, "the schedule goes on", is_new)?;
         pool.wait_healthy()
+    });
+}
+
+#[test]
+fn the_newest_snapshot_stays_if_other_data_fills_the_disk() {
+    case(&[MOUNT, &[Need::Program("faketime")]].concat(), |case| {
+        let mut pool = Pool::on_small_disks(case, 1, &[200])?;
+        pool.snapshot("schedule", &["--hourly", "1", "--copy"])?.ok()?;
+        let first = wait_for_list(&pool, "a snapshot is taken", |list| column(list, "series") == json!(["hourly"]))?;
+        restart_later_and_full(&mut pool)?;
+        let failed = wait_for_list(&pool, "an attempt fails", |list| !list["failure"].is_null())?;
+        let list = wait_for_list(&pool, "the next one ends", |list| list["failure"] != failed["failure"])?;
+        ensure!(column(&list, "name") == column(&first, "name"), "{list:#}");
+        Ok(())
     });
 }
 

@@ -48,8 +48,10 @@ fn a_full_disk_expires_what_a_working_schedule_would_have_expired() {
     let mut cluster = scheduled(Retention { hourly: 3, daily: 1, ..Retention::default() });
     cluster.take("manual", None, 0);
     assert_eq!([0, 1].map(|hour| tick(&mut cluster, hour, None)), [3, 4]);
-    assert_eq!([2, 3, 4, 23, 24, 48].map(|hour| tick(&mut cluster, hour, FULL)), [4, 3, 2, 2, 1, 1]);
-    assert_eq!(cluster.names(), ["manual"]);
+    assert_eq!([2, 3, 4, 23, 24, 48].map(|hour| tick(&mut cluster, hour, FULL)), [4, 3, 3, 3, 2, 2]);
+    assert_eq!(cluster.names(), ["manual", "hourly-19700101-0100"]);
+    let is_last_resort = |hour: u64| schedule::last_resort(cluster.volume(), hour * HOUR_MS).is_some();
+    assert_eq!([3, 4].map(is_last_resort), [false, true]);
 }
 
 #[test]
@@ -108,6 +110,12 @@ fn a_drained_brick_keeps_its_node_in_the_cluster_until_it_is_dropped() {
     cluster.act(SnapshotAction::DropBrick { brick }).unwrap();
     assert_eq!(copies(&cluster), [0, 1]);
     cluster.run(Command::RemoveNode { node, now_ms: 0 }).unwrap();
+}
+
+#[test]
+fn a_drained_brick_that_lacks_an_image_is_a_fault() {
+    let faults = [1, 2].map(|replica| drained::faults(shrunk(replica).volume()));
+    assert!(faults[0].is_empty() && faults[1][0].message.contains("n:/b2 lacks"), "{faults:?}");
 }
 
 #[test]

@@ -23,6 +23,7 @@ use brickfs_common::cluster::resize_plan::weights_of;
 use brickfs_common::cluster::resize_report::{RebalanceAction, RemoveAction, ResizeStatus};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{SetId, VolumeId};
+use brickfs_common::snapshot::healing;
 use std::collections::BTreeSet;
 
 /// Starts or steers a rebalance. `pause` and `resume` apply to a remove-brick too, which has no such subcommands.
@@ -89,8 +90,26 @@ fn checked_commit(manager: &Manager, volume: &VolumeState, leaving: BTreeSet<Set
     let sets = leaving.iter().copied().collect();
     let command = command_for(&volume.map, ResizeAction::Commit { leaving });
     apply(&*manager.state()?, &command)?;
+    check_images_healed(volume)?;
     require_agreement(manager, volume, sets, Change::Retire)?;
     Ok(command)
+}
+
+/// A brick gets no more images once it is removed.
+fn check_images_healed(volume: &VolumeState) -> anyhow::Result<()> {
+    for set in volume.map.live_sets().filter(|set| volume.map.is_leaving(set.id)) {
+        let mut working = set.members.iter().filter(|member| healing::is_working(set, member.brick));
+        if let Some(member) = working.find(|member| !healing::missing(volume, set.id, member).is_empty()) {
+            bail!(
+                "brick {}:{} is still copying images of snapshots: wait for that (see 'brickctl volume jobs {}'), or use \
+                 'force' to keep them with fewer copies",
+                member.node_name,
+                member.path,
+                volume.map.name
+            );
+        }
+    }
+    Ok(())
 }
 
 /// The command that starts a run, if the cluster state allows it.

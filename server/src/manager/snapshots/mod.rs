@@ -2,6 +2,7 @@
 
 pub(super) mod copies;
 mod drained;
+mod last_resort;
 pub(super) mod restore;
 pub(super) mod scheduler;
 pub(super) mod space;

@@ -9,6 +9,7 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::VolumeId;
+use brickfs_common::snapshot::schedule;
 use futures::executor::block_on;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,7 +42,13 @@ pub async fn run(node: Arc<Node>, bricks: Arc<Bricks>) {
                 Some(finished) => finished.await.ok(),
                 None => None,
             };
-            let new = || Worker { node: node.clone(), bricks: bricks.clone(), used: HashMap::new(), warned: None };
+            let new = || Worker {
+                node: node.clone(),
+                bricks: bricks.clone(),
+                used: HashMap::new(),
+                warned: None,
+                examined: 0,
+            };
             let (worker, volume) = (earlier.unwrap_or_else(new), volume.clone());
             workers.insert(name.clone(), tokio::task::spawn_blocking(move || worker.work(&volume)));
         }
@@ -55,11 +62,14 @@ struct Worker {
     /// When each snapshot whose root is served here last had a mount.
     used: HashMap<VolumeId, Instant>,
     warned: Option<Instant>,
+    /// The last failed attempt of the schedule for which the newest snapshot was measured.
+    examined: u64,
 }
 
 impl Worker {
     fn work(mut self, volume: &VolumeState) -> Worker {
         self.close_idle(volume);
+        self.expire_newest(volume);
         self.avoid_dead_nodes(volume);
         for (number, brick) in find_missing(volume, self.node.id) {
             tracing::warn!(volume = volume.map.name, %brick, number, "a brick has lost its image of a snapshot");
@@ -81,6 +91,24 @@ impl Worker {
             .iter()
             .for_each(|restore| super::restore::stage(&self.node, &self.bricks, volume, restore));
         self
+    }
+
+    fn expire_newest(&mut self, volume: &VolumeState) {
+        let Some(newest) = schedule::last_resort(volume, now_ms()) else { return };
+        let attempt = volume.snapshots.last_number;
+        // The measurement takes a while, in which the operator may mount the snapshot or end the series.
+        let is_still_due = |now: &VolumeState| schedule::last_resort(now, now_ms()) == Some(newest);
+        if std::mem::replace(&mut self.examined, attempt) != attempt
+            && super::last_resort::makes_room(volume, self.node.id, newest)
+            && self.node.state().is_ok_and(|state| state.volume_by_id(volume.map.id).is_some_and(is_still_due))
+        {
+            tracing::warn!(
+                volume = volume.map.name,
+                snapshot = newest.name,
+                "expiring the newest snapshot to make room"
+            );
+            self.send(volume, SnapshotAction::Delete { name: newest.name.clone() });
+        }
     }
 
     fn leads(&self) -> bool {

@@ -47,6 +47,12 @@ pub fn estimate(brick: &Path, numbers: &[u64], pace: impl Fn(Duration)) -> Resul
     Ok(Estimate { sampled: survey.is_sampled, ..estimate })
 }
 
+/// What deleting a brick's newest image would free. `older` is the image before it.
+pub fn by_newest(brick: &Path, number: u64, older: Option<u64>) -> Result<u64, Errno> {
+    let others = [Some(brick.to_owned()), older.map(|older| path_of(brick, older))];
+    Survey { time: TIME_MAX, pace: &std::thread::sleep, is_sampled: false }.beyond(&path_of(brick, number), &others)
+}
+
 struct Survey<'a> {
     /// For each tree.
     time: Duration,
