@@ -21,6 +21,8 @@ pub struct Observed {
     pub nodes: Vec<NodeReport>,
     /// The volumes to judge.
     pub volumes: Vec<ObservedVolume>,
+    /// The node's clock, in milliseconds since 1970.
+    pub now_ms: u64,
 }
 
 /// The state of Raft, as that node sees it.

@@ -16,7 +16,8 @@ pub fn judge(observed: &Observed) -> Verdict {
     let mut sets = BTreeMap::new();
     for volume in &observed.volumes {
         let (map, mut reports) = (&volume.state.map, Vec::new());
-        problems.extend(volume_faults(volume).into_iter().map(|fault| problem(fault, Some(&map.name))));
+        problems
+            .extend(volume_faults(volume, observed.now_ms).into_iter().map(|fault| problem(fault, Some(&map.name))));
         problems.extend(healing::volume_fault(&volume.state).map(|fault| problem(fault, Some(&map.name))));
         let damage = crate::scrub::images::faults(&volume.state, &volume.bricks);
         problems.extend(damage.into_iter().map(|fault| problem(fault, Some(&map.name))));
@@ -62,14 +63,14 @@ fn cluster_faults(Observed { raft, nodes, .. }: &Observed) -> Vec<Fault> {
     faults
 }
 
-fn volume_faults(volume: &ObservedVolume) -> Vec<Fault> {
+fn volume_faults(volume: &ObservedVolume, now_ms: u64) -> Vec<Fault> {
     if !volume.state.started {
         return vec![Fault::new(Cause::Stopped, "the volume is stopped")];
     }
     let paths = volume.broken_paths.iter();
     paths
         .map(|path| Fault::new(Cause::BrokenPath, format!("mount {} cannot reach {}", path.mount, path.node)))
-        .chain(schedule::fault(&volume.state))
+        .chain(schedule::fault(&volume.state).or_else(|| schedule::stall(&volume.state, now_ms)))
         .chain(drained::faults(&volume.state))
         .collect()
 }

@@ -234,3 +234,11 @@ pub(crate) fn fault(volume: &VolumeState) -> Option<Fault> {
     let Failure { name, reason, .. } = failure(volume).filter(|_| !was_cancelled(volume))?;
     Some(Fault::new(Cause::ScheduleFailing, format!("the scheduled snapshot '{name}' has failed: {reason}")))
 }
+
+/// The fault of a schedule that an attempt has blocked for a day. An attempt's number is the time at which it began.
+pub(crate) fn stall(volume: &VolumeState, now_ms: u64) -> Option<Fault> {
+    let creating = volume.snapshots.creating.as_ref().filter(|it| now_ms.saturating_sub(it.number) > DAY_MS)?;
+    let message =
+        format!("the schedule has waited a day for snapshot '{}', which 'snapshot delete' cancels", creating.name);
+    (Retention::of(volume).total() > 0).then(|| Fault::new(Cause::ScheduleFailing, message))
+}

@@ -113,7 +113,7 @@ pub(super) fn observe_nodes(state: &ClusterState, own: NodeId, looks: &Looks, is
             || voters.iter().any(|voter| !state.nodes.contains_key(voter)),
         is_confirmed,
     };
-    Observed { raft, nodes, volumes: Vec::new() }
+    Observed { raft, nodes, volumes: Vec::new(), now_ms: now_ms() }
 }
 
 fn unreachable_from(state: &ClusterState, looks: &Looks, node: NodeId) -> Vec<Unreachable> {

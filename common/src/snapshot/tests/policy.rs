@@ -76,6 +76,13 @@ fn only_a_failure_of_the_schedule_is_a_fault() {
     }
 }
 
+#[test]
+fn an_attempt_that_does_not_end_is_a_fault() {
+    let mut cluster = scheduled(Retention { hourly: 1, ..Retention::default() });
+    cluster.act(SnapshotAction::Create { name: "s".into(), series: None, allows_copy: false }).unwrap();
+    assert_eq!([23, 25].map(|hour| schedule::stall(cluster.volume(), hour * HOUR_MS).is_some()), [false, true]);
+}
+
 fn resize(cluster: &mut Cluster, action: ResizeAction) {
     cluster.run(Command::Resize(Resize { volume: cluster.volume().map.id, action, now_ms: 0 })).unwrap();
 }
