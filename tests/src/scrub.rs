@@ -96,3 +96,9 @@ pub fn wait_without_ledger(brick: &Path) -> anyhow::Result<()> {
         Ok(())
     })
 }
+
+/// The start of a brick's ledger stamp, which changes when the ledger is given up and built again.
+pub fn ledger_id(brick: &Path) -> anyhow::Result<Vec<u8>> {
+    let stamp = crate::tree::xattrs_of(&brick.join(".brickfs"))?.remove("trusted.brickfs.ledger");
+    Ok(stamp.with_context(|| format!("{} has no ledger", brick.display()))?[..7].to_vec())
+}

@@ -16,7 +16,7 @@ use brickfs_tests::pjdfstest::{Part, Suite};
 use brickfs_tests::power::{MachineKind, lose_power_on_each};
 use brickfs_tests::powered_nodes::PoweredNodes;
 use brickfs_tests::run::shell;
-use brickfs_tests::scrub::Scrub;
+use brickfs_tests::scrub::{Scrub, ledger_id};
 use brickfs_tests::site::errno;
 use brickfs_tests::{movers, tellers};
 use std::fs::{self, File};
@@ -57,6 +57,10 @@ fn use_full_disk(case: &Case, replica: usize) -> anyhow::Result<()> {
     ["a", "b"].iter().try_for_each(|name| make_files(mount.path(), name, 20, 20_000))?;
     let expected = pool.tree()?;
     pool.snapshot("create", &["s"])?.ok()?;
+    Scrub::new(pool.nodes.socket(1), VOLUME).wait_covered()?;
+    let ledger = ledger_id(&pool.path(0, 0))?;
+    disk.fill()?;
+    File::options().write(true).open(mount.path().join("a/dir-0/file-0"))?.set_len(5_000)?;
     // The snapshot holds the data, so deleting frees nothing.
     disk.fill()?;
     fs::remove_dir_all(mount.path().join("a")).at("a")?;
@@ -66,6 +70,7 @@ fn use_full_disk(case: &Case, replica: usize) -> anyhow::Result<()> {
     let filler = disk.fill()?;
     pool.nodes.start(1)?;
     fs::remove_dir_all(mount.path().join("b")).at("b")?;
+    ensure!(ledger_id(&pool.path(0, 0))? == ledger, "the checksums were given up");
     fs::remove_file(filler)?;
     disk.sync()?;
     pool.wait_healthy().and(mount.unmount())

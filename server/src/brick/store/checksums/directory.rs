@@ -2,7 +2,7 @@
 //! ID, so one that is torn, rotten, misplaced or left from another ledger is never believed.
 
 use crate::brick::store::fs::{self, File};
-use crate::brick::store::posix::errno;
+use crate::brick::store::posix::{btrfs_space, errno};
 use brickfs_common::errno::Errno;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use serde::Serialize;
@@ -40,8 +40,13 @@ impl Directory {
     /// Writes into a file, which is created if necessary.
     pub fn write(&self, name: &str, offset: u64, bytes: &[u8]) -> Result<File, Errno> {
         let file = self.open(name, OFlags::WRONLY | OFlags::CREATE)?;
-        file.write_all_at(bytes, offset)?;
-        Ok(file)
+        loop {
+            match file.write_all_at(bytes, offset).map_err(Errno::from) {
+                // A checkpoint's new files can wait. The failure of another write may cost the whole ledger.
+                Err(Errno::ENOSPC) if !name.ends_with(UNFINISHED) && btrfs_space::make_room(&self.dot) => {}
+                written => return written.map(|()| file),
+            }
+        }
     }
 
     pub fn make_dir(&self, name: &str) -> Result<(), Errno> {

@@ -30,6 +30,7 @@ pub(super) struct BtrfsSpace {
     /// The kernel's counters of data that awaits its blocks, and of data that is being written. Empty without `/sys`.
     counters: Vec<File>,
     pieces: u64,
+    is_image: bool,
 }
 
 impl BtrfsSpace {
@@ -43,6 +44,7 @@ impl BtrfsSpace {
         let stat = fs::fstatvfs(root)?;
         let space = BtrfsSpace {
             dot_dir: File::open(above_images.unwrap_or(&path.join(DOT_DIR)))?,
+            is_image: above_images.is_some(),
             counters: ["bytes_may_use", "bytes_reserved"].into_iter().filter_map(counter).collect(),
             pieces: (stat.f_blocks.saturating_mul(stat.f_frsize) / 64 / PIECE_BYTES).clamp(PIECES_MIN, PIECES_MAX),
         };
@@ -67,36 +69,46 @@ impl BtrfsSpace {
         Ok(stat.f_bavail.saturating_mul(stat.f_frsize).saturating_sub(delayed))
     }
 
-    fn ballast(&self, flags: OFlags) -> rustix::io::Result<File> {
-        let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        fs::openat(&self.dot_dir, c"ballast", flags, Mode::RUSR | Mode::WUSR)
-    }
-
-    fn held_pieces(&self) -> u64 {
-        let stat = self.ballast(OFlags::PATH).and_then(|file| fs::fstat(&file));
-        stat.map_or(0, |stat| stat.st_blocks as u64 * 512 / PIECE_BYTES)
-    }
-
-    fn shrink_to(&self, pieces: u64) -> io::Result<()> {
-        Ok(fs::ftruncate(&self.ballast(OFlags::WRONLY)?, pieces * PIECE_BYTES)?)
-    }
-
-    /// Returns whether a piece of the ballast was freed.
+    /// Returns whether a piece of the ballast was freed. An image leaves the last quarter to its brick.
     pub(super) fn release_piece(&self) -> bool {
-        self.held_pieces().checked_sub(1).is_some_and(|left| self.shrink_to(left).is_ok())
+        release_above(&self.dot_dir, if self.is_image { self.pieces / 4 } else { 0 })
     }
 
     /// Releases half of the ballast if the disk is full, and allocates all of it if there is room.
     pub(super) fn adjust_ballast(&self) -> io::Result<()> {
-        let (held, available) = (self.held_pieces(), self.available_bytes()?);
+        let (held, available) = (held_pieces(&self.dot_dir), self.available_bytes()?);
         if available < PIECE_BYTES && held > self.pieces / 2 {
-            self.shrink_to(self.pieces / 2)?;
+            shrink_to(&self.dot_dir, self.pieces / 2)?;
         } else if held < self.pieces && available >= (self.pieces - held) * PIECE_BYTES + REFILL_MARGIN_BYTES {
-            let file = self.ballast(OFlags::WRONLY | OFlags::CREATE)?;
+            let file = ballast(&self.dot_dir, OFlags::WRONLY | OFlags::CREATE)?;
             for piece in held..self.pieces {
                 fs::fallocate(&file, FallocateFlags::empty(), piece * PIECE_BYTES, PIECE_BYTES)?;
             }
         }
         Ok(())
     }
+}
+
+/// Frees a piece of the ballast in a `.brickfs` after a write has failed with ENOSPC. False if there is none, or no btrfs.
+pub fn make_room(dot_dir: &File) -> bool {
+    matches!(uuid_of(dot_dir), Ok(Some(_))) && release_above(dot_dir, 0)
+}
+
+fn release_above(dot_dir: &File, kept: u64) -> bool {
+    let held = held_pieces(dot_dir);
+    held > kept && shrink_to(dot_dir, held - 1).is_ok()
+}
+
+fn ballast(dot_dir: &File, flags: OFlags) -> rustix::io::Result<File> {
+    let flags = flags | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    fs::openat(dot_dir, c"ballast", flags, Mode::RUSR | Mode::WUSR)
+}
+
+fn held_pieces(dot_dir: &File) -> u64 {
+    let stat = ballast(dot_dir, OFlags::PATH).and_then(|file| fs::fstat(&file));
+    stat.map_or(0, |stat| (stat.st_blocks * 512).min(stat.st_size) as u64 / PIECE_BYTES)
+}
+
+fn shrink_to(dot_dir: &File, pieces: u64) -> io::Result<()> {
+    Ok(fs::ftruncate(&ballast(dot_dir, OFlags::WRONLY)?, pieces * PIECE_BYTES)?)
 }

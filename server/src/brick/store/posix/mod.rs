@@ -26,7 +26,7 @@ mod attributes;
 pub mod bad_copy;
 mod ballast;
 mod blocks;
-mod btrfs_space;
+pub(super) mod btrfs_space;
 mod changes;
 mod claims;
 mod condition;
