@@ -32,6 +32,8 @@ pub struct ImageDamage {
     pub end: u64,
     /// No available image had all of these bytes intact.
     pub unreadable: bool,
+    /// The image has lost the whole file, and the range means nothing.
+    pub missing: bool,
     /// The error of the last repair.
     pub error: Option<String>,
 }
@@ -40,6 +42,12 @@ impl ImageDamage {
     /// The snapshot, the path, the range and what it means, without the brick.
     pub fn describe(&self) -> String {
         let path = self.path.clone().unwrap_or_else(|| format!("<gfid:{}>", self.gfid));
+        if self.missing {
+            return format!(
+                "snapshot '{}': {path}: the file is missing (see 'Damaged data' in docs/snapshots.md)",
+                self.snapshot
+            );
+        }
         let outlook = match &self.error {
             Some(error) => format!("the repair failed: {error}"),
             None if self.unreadable => "no good image".to_owned(),

@@ -83,11 +83,12 @@ fn images_that_are_damaged_in_different_places_are_read_and_repaired() {
                 history.rot(0, snapshot, BYTES - 1).and(history.rot(1, snapshot, BYTES - 5_000))?;
             }
             ensure!(history.read(0)??);
-            eventually("the read leads to a repair", PATIENCE, || (0..2).any(|member| history.is_intact(member, 0)))?;
+            let is_repaired = |member| history.is_intact(member, 0) && history.is_intact(member, 1);
+            eventually("the read leads to a repair of both snapshots", PATIENCE, || (0..2).any(is_repaired))?;
 
             let read = history.scrub()?;
             ensure!((2 * BYTES..2 * BYTES + 100_000).contains(&read), "the two bricks have read {read} bytes");
-            ensure!((0..2).all(|member| history.is_intact(member, 0) && history.is_intact(member, 1)));
+            ensure!((0..2).all(is_repaired));
             ensure!(modified()? == before);
 
             history.pool.volume("stop", &[])?.ok()?;
@@ -119,6 +120,33 @@ fn lost_checksums_of_an_image_come_from_another_and_never_from_its_data() {
         (0..2).try_for_each(|member| lose(member, losses.len(), "rm ledger/header-* ledger/*.rows"))?;
         ensure!(errno(history.read(losses.len())?) == Some(libc::EIO));
         Ok(())
+    });
+}
+
+#[test]
+fn the_repair_of_a_live_file_reaches_its_images_and_a_missing_file_is_reported() {
+    case(&DISKS, |case| {
+        let history = History::make(case, Kind::Xfs, 1, 0)?;
+        let (pool, mount) = (&history.pool, history.pool.mount("mount")?);
+        fs::write(mount.path().join(FILE), content())?;
+        (0..2).try_for_each(|member| flip(&pool.path(0, member).join(FILE), 5_000 * member as u64))?;
+        let unnamed =
+            fs::write(mount.path().join("open"), "data").and_then(|()| fs::File::open(mount.path().join("open")))?;
+        fs::remove_file(mount.path().join("open"))?;
+        ["s0", "s1"].iter().try_for_each(|name| pool.snapshot("create", &[name])?.ok().map(drop))?;
+        drop(unnamed);
+        mount.unmount().and(pool.tree())?;
+        eventually("all images are repaired", PATIENCE, || (0..4).all(|nth| history.is_intact(nth / 2, nth % 2)))?;
+        ensure!(history.read(1)??);
+
+        shell(r#"find "$1" -samefile "$1/$2" -delete"#, &[&history.image(1, 0)?, &FILE])?.ok()?;
+        let status = history.scrub.pass()?;
+        let (damage, cause) = (&status["snapshot_damage"][0], &status["problems"][0]["cause"]);
+        ensure!(status["snapshot_damage_count"] == 1 && cause == "corrupt-image", "{status:#}");
+        ensure!(damage["missing"] == true && damage["path"] == "/dir/file", "{status:#}");
+        fs::rename(history.image(1, 0)?, pool.dir.join("disk-0/aside"))?;
+        eventually("the image is healed", PATIENCE, || history.is_intact(1, 0) && history.is_intact(1, 1))?;
+        pool.wait_healthy()
     });
 }
 

@@ -25,10 +25,14 @@ const ENTRIES_MAX: usize = 4_096;
 /// The pause after a failed repair doubles from the first to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
-/// What is left after a repair.
+/// The result of a repair.
 pub enum Outcome {
-    /// Nothing.
+    /// Nothing was damaged.
     Intact,
+    /// Nothing is damaged any more.
+    Repaired,
+    /// The image has lost the whole file.
+    Missing,
     /// No image that has answered has all of this range.
     Unreadable(Range<u64>),
 }
@@ -41,6 +45,9 @@ pub struct Entry {
     /// The range.
     pub mark: Mark,
     is_unreadable: bool,
+    is_missing: bool,
+    /// The neighbouring image whose damage has led to this entry.
+    suspected_by: Option<u64>,
     error: Option<String>,
     path: Option<String>,
     #[serde(skip)]
@@ -51,6 +58,11 @@ pub struct Entry {
 }
 
 impl Entry {
+    fn new(number: u64, mark: Mark, suspected_by: Option<u64>) -> Entry {
+        let (is_unreadable, is_missing, error, path, was_searched, retry) = Default::default();
+        Entry { number, mark, is_unreadable, is_missing, suspected_by, error, path, was_searched, retry }
+    }
+
     fn key(&self) -> (u64, Gfid, u64) {
         (self.number, self.mark.gfid, self.mark.start / REGION_BYTES)
     }
@@ -81,7 +93,8 @@ impl Entry {
             gfid,
             start,
             end,
-            unreadable: self.is_unreadable,
+            unreadable: self.is_unreadable || (self.is_missing && image.others(image.set).is_empty()),
+            missing: self.is_missing,
             error: self.error,
         }
     }
@@ -131,14 +144,26 @@ impl KnownDamage {
                     (entry.retry, entry.mark) = (entry.retry.filter(|_| mark == entry.mark), mark);
                 }
                 Err(_) if entries.len() >= ENTRIES_MAX => return false,
-                Err(index) => {
-                    let (mark, (is_unreadable, error, path, was_searched, retry)) =
-                        (Mark { gfid, start, end }, Default::default());
-                    entries.insert(index, Entry { number, mark, is_unreadable, error, path, was_searched, retry });
-                }
+                Err(index) => entries.insert(index, Entry::new(number, Mark { gfid, start, end }, None)),
             }
         }
         true
+    }
+
+    /// Has the same range verified in the images before and after a `damaged` one, which may share its blocks.
+    pub fn suspect_neighbours(&self, damaged: &Entry, held: &[ImageAt]) {
+        let neighbours =
+            [held.iter().rfind(|it| it.number < damaged.number), held.iter().find(|it| it.number > damaged.number)];
+        let mut table = lock(&self.table);
+        for image in neighbours.into_iter().flatten().filter(|it| Some(it.number) != damaged.suspected_by) {
+            let entry = Entry::new(image.number, damaged.mark, Some(damaged.number));
+            let entries = table.entry(image.member.brick).or_default();
+            if let Err(index) = entries.binary_search_by_key(&entry.key(), Entry::key)
+                && entries.len() < ENTRIES_MAX
+            {
+                entries.insert(index, entry);
+            }
+        }
     }
 
     /// The entries of a brick.
@@ -156,7 +181,8 @@ impl KnownDamage {
         let entry = &mut entries[index];
         entry.retry = Some((Instant::now(), entry.retry.map_or(PAUSES.0, |(_, pause)| PAUSES.1.min(2 * pause))));
         match result {
-            Ok(Outcome::Intact) => drop(entries.remove(index)),
+            Ok(Outcome::Missing) => (entry.is_missing, entry.error) = (true, None),
+            Ok(Outcome::Intact | Outcome::Repaired) => drop(entries.remove(index)),
             Ok(Outcome::Unreadable(Range { start, end })) => {
                 (entry.mark.start, entry.mark.end, entry.is_unreadable, entry.error) = (start, end, true, None);
             }

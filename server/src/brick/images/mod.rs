@@ -127,8 +127,8 @@ impl Images {
         })
     }
 
-    /// This node's image of a set in the snapshot that is mounted under an ID.
-    pub fn of_mounted(&self, id: VolumeId, set: SetId) -> Option<ImageAt> {
+    /// This node's image of a set in the snapshot with this ID.
+    pub fn of_snapshot(&self, id: VolumeId, set: SetId) -> Option<ImageAt> {
         self.find_local(|snapshot| snapshot.id == id, |other, _| other == set)
     }
 

@@ -4,7 +4,7 @@
 use super::damage::Outcome;
 use super::{Ask, ImageAt, Images, Reply};
 use crate::brick::set::Stop;
-use crate::brick::store::checksums::frozen::FrozenFile;
+use crate::brick::store::checksums::frozen::{FrozenFile, expects_file};
 use crate::brick::store::checksums::samples::{Merged, SAMPLE_PIECES, Sample};
 use crate::brick::store::checksums::{Checksums, DAMAGED, PIECE_BYTES, bytes_of, pieces_of};
 use crate::brick::store::images::overwrite;
@@ -81,9 +81,10 @@ pub async fn read(images: &Images, image: &ImageAt, gfid: Gfid, range: Range<u64
 /// Verifies a range of this node's image, and repairs what it can. This waits for the disk.
 pub async fn repair(images: &Images, image: &ImageAt, gfid: Gfid, range: Range<u64>) -> Result<Outcome, Errno> {
     overwrite::finish(&image.path())?;
-    let file = FrozenFile::open(&Checksums::of_image(&image.path())?, gfid)?;
-    // A mounted image deletes the files that were open but had no name.
-    let Some(file) = file else { return Ok(Outcome::Intact) };
+    let checksums = Checksums::of_image(&image.path())?;
+    let Some(file) = FrozenFile::open(&checksums, gfid)? else {
+        return Ok(if expects_file(&checksums, &gfid)? { Outcome::Missing } else { Outcome::Intact });
+    };
     for other in image.others(image.set) {
         if file.has_lost_row()?
             && let Ok(Reply::Outline(Some(outline))) = images.ask(&other, Ask::Outline(gfid)).await
@@ -92,12 +93,14 @@ pub async fn repair(images: &Images, image: &ImageAt, gfid: Gfid, range: Range<u
         }
     }
     let mut missing: Option<Range<u64>> = None;
+    let mut outcome = Outcome::Intact;
     for pieces in portions(&range) {
         let own = file.sample(&pieces)?;
         let (merged, _) = gather(images, image, gfid, pieces.clone(), Some(own.clone())).await;
         if file.repair(&own, &merged, reserve_percent(&image.volume.map.options))? {
             let (brick, snapshot, bytes) = (&image.member.path, image.name(), bytes_of(&pieces));
             tracing::warn!(brick, snapshot, %gfid, ?bytes, "a damaged image was repaired");
+            outcome = Outcome::Repaired;
         }
         if let Some(Range { start, end }) = merged.missing() {
             missing = Some(missing.map_or(start, |earlier| earlier.start)..end);
@@ -106,6 +109,6 @@ pub async fn repair(images: &Images, image: &ImageAt, gfid: Gfid, range: Range<u
     match missing {
         Some(range) => Ok(Outcome::Unreadable(range)),
         None if file.has_lost_row()? => Err(Errno::EAGAIN),
-        None => Ok(Outcome::Intact),
+        None => Ok(outcome),
     }
 }

@@ -6,6 +6,7 @@ use crate::brick::store::checksums::{Checkpoint, Checksums};
 use crate::brick::volume::Volume;
 use brickfs_common::ids::SetId;
 use brickfs_common::snapshot::split_name;
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::has_checksums;
 use futures::future::BoxFuture;
 use std::time::Duration;
@@ -33,6 +34,7 @@ pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
     let budget =
         if checkpoint == Checkpoint::Complete { SYNC_BUDGET / bricks.len().max(1) as u32 } else { Duration::ZERO };
     for (set, checksums, flush, jobs, may_extend) in bricks {
+        suspect_images(volume, set, &checksums);
         if may_extend {
             checksums.allow_extended_forms();
         }
@@ -44,6 +46,18 @@ pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
             let (job, mut task) = (jobs.start(JobKind::Checksums), Backlog { volume: volume.clone(), set, checksums });
             Shard::spawn(volume, async move { _ = job.run(&task.clone(), &mut task).await });
         }
+    }
+}
+
+/// The newest image may share the blocks that were found damaged, and their repair does not reach it.
+pub fn suspect_images(volume: &Volume, set: SetId, checksums: &Checksums) {
+    let found = checksums.take_found();
+    if !found.is_empty()
+        && volume.world().cluster_version() >= CLUSTER_VERSION_0_4
+        && let (Some(images), Some(state)) = (volume.world().images(), volume.world().volume_state())
+        && let Some(newest) = state.snapshots.all.iter().rev().find_map(|it| images.of_snapshot(it.id, set))
+    {
+        found.into_iter().for_each(|(gfid, range)| _ = images.damage.note(&newest.member, newest.number, gfid, range));
     }
 }
 

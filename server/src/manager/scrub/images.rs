@@ -4,7 +4,7 @@
 use super::image_reader::ImageReader;
 use super::{Scrubber, Threads, lock, pass};
 use crate::brick::images::calls::PATHS_MAX;
-use crate::brick::images::damage::Entry;
+use crate::brick::images::damage::{Entry, Outcome};
 use crate::brick::images::{Ask, ImageAt, Images, Reply, repair};
 use crate::brick::jobs::{Budget, Host, Job, JobKind, Jobs, Step, Task};
 use crate::brick::set::scrub::{Batch, is_transient};
@@ -174,6 +174,11 @@ impl Task for Work<'_> {
         let due = entries.iter().find(|(entry, _)| entry.is_new() || (may_retry && entry.is_due()));
         if let Some((entry, image)) = due {
             let result = repair::repair(&site.images, image, entry.mark.gfid, entry.mark.start..entry.mark.end).await;
+            if matches!(result, Ok(Outcome::Repaired))
+                || (entry.is_new() && matches!(result, Ok(Outcome::Unreadable(_))))
+            {
+                damage.suspect_neighbours(entry, &held);
+            }
             damage.settle(brick, entry, result);
         } else if let Some((_, image)) = unnamed {
             self.find_paths(job, image).await;
@@ -237,7 +242,7 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Searches for the paths of some damaged files of an image. The name of a stripe part is on another set.
+    /// Searches for the paths of some damaged files of an image. Only other images can name a missing file or a part.
     async fn find_paths(&mut self, job: &Job, image: &ImageAt) {
         let (damage, map) = (&self.site.images.damage, &image.volume.map);
         let mut entries = damage.of(image.member.brick);
@@ -245,9 +250,12 @@ impl Work<'_> {
         entries.truncate(PATHS_MAX);
         let mut wanted: BTreeSet<Gfid> = entries.iter().map(|entry| entry.mark.in_file(map).gfid).collect();
         let (mut places, mut found) = (vec![image.clone()], BTreeMap::new());
-        if map.stripes.is_some() {
-            places.extend(map.sets.iter().filter(|set| set.id != image.set).flat_map(|set| image.others(set.id)));
-        }
+        places.extend(
+            map.sets
+                .iter()
+                .filter(|set| set.id == image.set || map.stripes.is_some())
+                .flat_map(|set| image.others(set.id)),
+        );
         for place in &places {
             for start in [self.hint, Walker::START] {
                 let mut next = Some(start);

@@ -3,6 +3,7 @@
 
 use super::{Scrubber, lock};
 use crate::brick::jobs::{Host, Job, JobKind, Step, Task};
+use crate::brick::lifecycle::checksums::suspect_images;
 use crate::brick::set::scrub::Reader;
 use crate::brick::volume::Volume;
 use crate::manager::heal::Asker;
@@ -107,6 +108,13 @@ impl BrickPass {
     pub fn run(&self) {
         let Some(mut progress) = self.check_live_data() else { return };
         let Some(state) = self.scrubber.node.upgrade().and_then(|node| node.state().ok()) else { return };
+        if let Some(host) = self.scrubber.host()
+            && let (Some(shard), Some(checksums)) =
+                (host.shard_with(self.volume, self.set), host.checksums(self.volume, self.set))
+        {
+            // The brick's next tick could come after a short pass, which would then end with a repair pending.
+            suspect_images(&shard, self.set, &checksums);
+        }
         let has_snapshots = state.volume_by_id(self.volume).is_some_and(|volume| !volume.snapshots.all.is_empty());
         match has_snapshots && state.cluster_version >= CLUSTER_VERSION_0_4 {
             true => progress.images = Some(Default::default()),

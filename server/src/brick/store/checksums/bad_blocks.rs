@@ -71,6 +71,9 @@ pub fn note_unreadable(ledger: &mut Ledger, gfid: &Gfid, piece: u64) -> Result<(
     if ledger.rows.get(gfid)?.is_none() {
         return Ok(());
     }
+    if ledger.marked(gfid, only(piece)).is_empty() {
+        ledger.found.insert(gfid, only(piece));
+    }
     ledger.found_pieces += ledger.header.state.unreadable.insert(gfid, only(piece));
     patches::begin(ledger, gfid, None, only(piece))
 }

@@ -128,6 +128,10 @@ impl Checksums {
         gfid: &Gfid,
         delete: impl FnOnce() -> Result<(), E>,
     ) -> Result<(), E> {
+        if self.is_frozen() {
+            // An image keeps its files without names, so a row without a file means that the file is lost.
+            return Ok(());
+        }
         let mut slot = self.lock();
         // No failure of the ledger prevents a deletion.
         slot.run(|ledger| ledger.touch(gfid)).ok();

@@ -2,29 +2,30 @@
 //!
 //! Data is read past the page cache, where a good copy would hide the damage on the disk.
 
-use super::directory::{LEDGER, UNFINISHED};
+use super::directory::{LEDGER, UNFINISHED, names};
 use super::ledger::Ledger;
 use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, bytes_of, length_in, only, sum_of};
 use super::samples::{Merged, Sample};
 use super::sums::{self, HEAD_PIECES};
-use super::table::PARTS_DIR;
+use super::table::{PARTS_DIR, TableId};
 use super::{Checksums, objects};
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::images::overwrite;
-use crate::brick::store::posix::extents::{EXTENTS_MAX, FIEMAP_EXTENT_UNWRITTEN, extents};
+use crate::brick::store::posix::extents::{EXTENTS_MAX, FIEMAP_EXTENT_SHARED, FIEMAP_EXTENT_UNWRITTEN, extents};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// The pieces that one check covers: 4 MiB.
 const WINDOW_PIECES: u64 = 1024;
 /// The flags of an extent whose address identifies its content: last, encoded, unwritten and shared.
-const PLAIN_EXTENT: u32 = 0x1 | 0x8 | FIEMAP_EXTENT_UNWRITTEN | 0x2000;
+const PLAIN_EXTENT: u32 = 0x1 | 0x8 | FIEMAP_EXTENT_UNWRITTEN | FIEMAP_EXTENT_SHARED;
 const HOLE: u64 = u64::MAX;
 
 /// A file's row without its checksums, from which a lost row is rebuilt. It travels as postcard.
@@ -43,6 +44,44 @@ pub struct Checked {
     pub damaged: Vec<Range<u64>>,
     /// The offset at which to continue, unless the file is finished.
     pub next: Option<u64>,
+}
+
+/// Lists the files that have rows in an image's ledger.
+pub struct RowListing {
+    tops: BTreeSet<Gfid>,
+}
+
+impl RowListing {
+    /// Reads the ledger's directory.
+    pub fn new(checksums: &Checksums) -> Result<RowListing, Errno> {
+        let names = names(&checksums.0.dot, LEDGER)?;
+        Ok(RowListing { tops: names.iter().filter_map(|name| TableId::parse_top(name)).map(TableId::first).collect() })
+    }
+
+    /// The files from one gfid up to another. It stops early once it has `max`.
+    pub fn between(
+        &self,
+        checksums: &Checksums,
+        from: Gfid,
+        end: Option<Gfid>,
+        max: usize,
+    ) -> Result<Vec<Gfid>, Errno> {
+        let (mut files, mut next, is_within) = (Vec::new(), Some(from), |it: &Gfid| end.is_none_or(|end| *it < end));
+        while let Some(at) = next.filter(|at| is_within(at) && files.len() < max) {
+            let (listed, later) =
+                checksums.run(|ledger| ledger.rows.list(&at, max, |it| it.bytes > 0))?.unwrap_or_default();
+            files.extend(listed.into_iter().filter(is_within));
+            next = later.into_iter().chain(self.tops.range(at..).copied().find(|top| *top > at)).min();
+        }
+        Ok(files)
+    }
+}
+
+/// Whether an image must have a file. Only a ledger that was closed completely has no rows of deleted files.
+pub fn expects_file(checksums: &Checksums, gfid: &Gfid) -> Result<bool, Errno> {
+    let expects =
+        checksums.run(|ledger| Ok(ledger.header.state.closed_with.is_some() && ledger.rows.get(gfid)?.is_some()))?;
+    Ok(expects == Some(true))
 }
 
 /// A file or stripe part in a sealed image.

@@ -7,6 +7,7 @@ use super::directory::{Directory, LEDGER, UNFINISHED, names};
 use super::header::{Header, Progress};
 use super::intents::Target;
 use super::journal::Journal;
+use super::marks::Marks;
 use super::objects;
 use super::pieces::{
     ALL, PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, bytes_of, length_in, only, pieces_of, sum_of,
@@ -39,6 +40,8 @@ pub struct Ledger {
     pub sums: Sums,
     pub backlog: Backlog,
     pub found_pieces: u64,
+    /// See `Checksums::take_found`.
+    pub found: Marks,
     pub repaired_pieces: u64,
     journal: Journal,
     /// The deleted files whose rows may still be on the disk, each with the period of the deletion.
@@ -59,6 +62,7 @@ impl Ledger {
             sums: Sums::new(dir.clone()),
             backlog: Backlog::default(),
             found_pieces: 0,
+            found: Marks::default(),
             repaired_pieces: 0,
             journal: Journal::new(dir.clone())?,
             deleted: BTreeMap::new(),
@@ -349,6 +353,9 @@ impl Ledger {
         let is_first = self.header.state.marks.count(gfid, ALL) == 0;
         let count = self.header.state.marks.insert(gfid, pieces.clone());
         self.found_pieces += count;
+        if count > 0 {
+            self.found.insert(gfid, pieces.clone());
+        }
         #[cfg(test)]
         crate::brick::sim::disk::note_mark(&self.dir.dot, *gfid, bytes_of(&pieces));
         if is_first && count > 0 {

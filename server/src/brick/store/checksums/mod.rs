@@ -337,6 +337,13 @@ impl Checksums {
         all
     }
 
+    /// The ranges that have been marked since the last call, even if they are repaired by now.
+    pub fn take_found(&self) -> Vec<(Gfid, Range<u64>)> {
+        let found = self.with(|ledger| std::mem::take(&mut ledger.found)).unwrap_or_default();
+        let ranges = |gfid: Gfid| found.within(&gfid, ALL).into_iter().map(move |pieces| (gfid, bytes_of(&pieces)));
+        found.files().flat_map(ranges).collect()
+    }
+
     /// Whether any part of a range is marked.
     pub fn is_damaged(&self, gfid: &Gfid, range: Range<u64>) -> bool {
         self.with(|ledger| !ledger.marked(gfid, pieces_of(&range)).is_empty()) == Some(true)

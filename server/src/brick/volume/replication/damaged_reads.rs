@@ -45,7 +45,7 @@ pub async fn read_other_images(request: &Request, ran: Ran) -> Ran {
         return ran;
     };
     let id = request.volume.lock().map.id;
-    let image = all.of_mounted(id, object.home).ok_or(Stop::UNAVAILABLE)?;
+    let image = all.of_snapshot(id, object.home).ok_or(Stop::UNAVAILABLE)?;
     let data = images::repair::read(&all, &image, object.gfid, offset..offset.saturating_add(size.into())).await?;
     // The failed reply for the head of a striped file carries its attributes.
     Ok(FopReply { result: Ok(Answer::Data(data)), ..ran.unwrap_or_else(|_| done(request.number())) })
