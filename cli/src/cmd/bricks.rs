@@ -8,6 +8,7 @@ use crate::output::{confirm, print_done};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeStatus};
 use brickfs_common::health::{Cause, Problem};
+use brickfs_common::jobs::JobKind;
 use std::time::{Duration, Instant};
 
 /// Between two looks.
@@ -16,6 +17,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const SAY_EVERY: Duration = Duration::from_secs(5);
 /// How long a node usually needs to open a new brick.
 const OPENS_WITHIN: Duration = Duration::from_secs(2);
+/// The command stops waiting for snapshots when their job has been absent or failing for this long.
+const IMAGE_HEAL_WITHIN: Duration = Duration::from_secs(5);
 /// How long nobody may answer.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
@@ -133,10 +136,18 @@ fn why_idle(door: &Door, name: &str, brick: &str) -> String {
     }
 }
 
+fn is_healing_images(door: &Door, name: &str, brick: &str) -> bool {
+    let Ok(AdminResult::Jobs(report)) = call(door, &AdminCall::VolumeJobs { name: name.to_owned() }) else {
+        return false;
+    };
+    report.jobs.iter().any(|it| it.brick == brick && it.status.kind == JobKind::ImageHeal && !it.status.failing)
+}
+
 fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> anyhow::Result<()> {
     let brick = &normalise(brick);
     let start = Instant::now();
     let (mut said, mut said_at, mut heard_at) = (None, start, start);
+    let mut stalled_since: Option<Instant> = None;
     loop {
         let status = match call(door, &AdminCall::VolumeStatus { name: name.to_owned() }) {
             Ok(AdminResult::Status(status)) => status,
@@ -152,12 +163,13 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
         heard_at = Instant::now();
         let (what, left) = match progress_of(&status, brick, start.elapsed()) {
             Progress::InSync => {
-                if global.output == Format::Text && find_problem(&status, brick, Cause::ImagesMissing).is_some() {
-                    eprintln!(
-                        "brickctl: {brick} is still copying snapshots: keep the other bricks until the volume is healthy"
-                    );
+                let Some(missing) = find_problem(&status, brick, Cause::ImagesMissing) else { return Ok(()) };
+                stalled_since = stalled_since.filter(|_| !is_healing_images(door, name, brick));
+                if stalled_since.get_or_insert(heard_at).elapsed() > IMAGE_HEAL_WITHIN {
+                    eprintln!("brickctl: warning: {}: {}", missing.describe(), missing.fix);
+                    return Ok(());
                 }
-                return Ok(());
+                ("has the live data, and is copying snapshots".to_owned(), None)
             }
             Progress::Gone => bail!("{brick} is no longer part of volume '{name}': the replacement was cancelled"),
             Progress::OnItsWay(what, left) => (what, left),

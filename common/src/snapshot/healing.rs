@@ -5,8 +5,12 @@ use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::health::{Cause, Fault};
 use crate::ids::{BrickId, SetId, VolumeId};
+use crate::membership::left::{Left, LeftReason};
 use crate::membership::transition::SetChange;
 use crate::versions::CLUSTER_VERSION_0_4;
+
+/// A replacement waits this long for an old brick that drops out with the last image of a snapshot, as in a reboot.
+const ABSENCE_MAX_MS: u64 = 600_000;
 
 /// Whether a brick has its image of a snapshot. Unlike `Snapshot::copies`, this includes an incoming brick.
 pub fn holds(snapshot: &Snapshot, member: &MemberMap) -> bool {
@@ -41,21 +45,33 @@ pub(crate) fn record(volume: &mut VolumeState, number: u64, holder: Holder) -> O
     Some(())
 }
 
-/// Whether a change would complete the replacement of a working brick before the new one has its images.
-pub fn delays_join(state: &ClusterState, (volume, set): (VolumeId, SetId), change: &SetChange) -> bool {
+/// Whether the replacement in a set has to carry a snapshot over before the old brick goes.
+pub fn is_awaited(volume: &VolumeState, set: &SetMap, snapshot: &Snapshot, now_ms: u64) -> bool {
+    let Some(incoming) = &set.incoming else { return false };
+    let (old, copies) = (incoming.replaces, || snapshot.copies(&volume.map, set.id));
+    let has_other = copies().any(|it| it.brick != old && is_working(set, it.brick));
+    let may_return = |left: &Left| {
+        left.reason != LeftReason::Failed
+            && left.at_ms > incoming.since_ms
+            && left.at_ms.abs_diff(now_ms) < ABSENCE_MAX_MS
+    };
+    let is_needed = match is_working(set, old) {
+        // A schedule could otherwise add snapshots faster than they are healed.
+        true => !has_other || snapshot.created_ms <= incoming.since_ms,
+        false => !has_other && !set.is_read_only() && set.left.get(&old).is_some_and(may_return),
+    };
+    is_needed && copies().any(|it| it.brick == old)
+}
+
+/// Whether a change would complete a replacement before the new brick has the awaited images.
+pub fn delays_join(state: &ClusterState, (volume, set): (VolumeId, SetId), change: &SetChange, now_ms: u64) -> bool {
     let (SetChange::JoinInSync { brick, .. }, Some(volume)) = (change, state.volume_by_id(volume)) else {
         return false;
     };
     let Some(set) = volume.map.sets.get(usize::from(set.0)) else { return false };
     let Some(incoming) = set.incoming.as_ref().filter(|it| it.member.brick == *brick) else { return false };
-    let is_awaited = |snapshot: &Snapshot| {
-        let working = || snapshot.copies(&volume.map, set.id).filter(|it| is_working(set, it.brick));
-        // A schedule could otherwise add snapshots faster than they are healed.
-        let can_follow = snapshot.created_ms > incoming.since_ms && working().count() > 1;
-        working().any(|it| it.brick == incoming.replaces) && !can_follow
-    };
     state.cluster_version >= CLUSTER_VERSION_0_4
-        && missing(volume, set.id, &incoming.member).into_iter().any(is_awaited)
+        && missing(volume, set.id, &incoming.member).iter().any(|it| is_awaited(volume, set, it, now_ms))
 }
 
 fn name_some(snapshots: &[&Snapshot]) -> Option<String> {

@@ -202,6 +202,11 @@ fn a_replacement_waits_for_the_images_of_the_old_brick_only_while_that_works() {
         change(&mut cluster, SetChange::StartCatchUp { brick, incarnation: 1 }).unwrap();
         let join = SetChange::JoinInSync { brick, incarnation: 1 };
         assert_eq!(change(&mut cluster, join), Err(SnapshotRefusal::AwaitsImages.into()));
+        let mut rebooting = Cluster(cluster.0.clone());
+        change(&mut rebooting, SetChange::RemoveMember { brick: old, reason: LeaveReason::Lost, successor: None })
+            .unwrap();
+        let waits_at = |now_ms| healing::delays_join(&rebooting.0, (volume, SetId(0)), &join, now_ms);
+        assert_eq!([60_000, HOUR_MS].map(waits_at), [true, false]);
         let death = SetChange::RemoveMember { brick: old, reason: LeaveReason::Failed, successor: None };
         match old_brick_dies {
             true => change(&mut cluster, death).unwrap(),

@@ -51,7 +51,7 @@ impl SetAsks {
 fn would_change(state: &ClusterState, ask: &SetAsk) -> bool {
     let set = state.volume_by_id(ask.volume).and_then(|volume| volume.map.sets.get(usize::from(ask.set.0)));
     set.is_some_and(|set| !set.is_retired() && apply_change(set, ask.epoch, &ask.change).is_ok_and(|next| next != *set))
-        && !delays_join(state, (ask.volume, ask.set), &ask.change)
+        && !delays_join(state, (ask.volume, ask.set), &ask.change, now_ms())
 }
 
 impl Node {

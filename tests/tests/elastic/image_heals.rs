@@ -58,8 +58,8 @@ fn reset_both_bricks(kind: Kind) {
         mount.unmount()?;
         for member in 0..2 {
             pool.volume("reset-brick", &[&pool.bricks(0)[member], "--no-compare"])?.ok()?;
+            ensure!(copies(&pool)? == [2; 3], "the command has not waited for the images");
             pool.wait_healthy()?;
-            ensure!(copies(&pool)? == [2; 3], "a healthy volume has {:?} copies", copies(&pool)?);
             let space = space_of_large(&pool.path(0, member))?;
             ensure!((LARGE_BYTES..LARGE_BYTES + (1 << 20)).contains(&space), "four versions take {space} bytes");
         }

@@ -312,7 +312,7 @@ pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Comma
     let keeps_drained = old.cluster_version >= CLUSTER_VERSION_0_4;
     let is_exempt = match command {
         Command::Resize(_) => keeps_drained,
-        Command::ChangeSet(it) if healing::delays_join(old, (it.set.volume, it.set.set), &it.change) => {
+        Command::ChangeSet(it) if healing::delays_join(old, (it.set.volume, it.set.set), &it.change, it.now_ms) => {
             return Err(SnapshotRefusal::AwaitsImages);
         }
         // Snapshots must not prevent a repair.

@@ -20,7 +20,7 @@ use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::snapshot::Snapshot;
-use brickfs_common::snapshot::healing::{is_working, missing, neighbour};
+use brickfs_common::snapshot::healing::{is_awaited, is_working, missing, neighbour};
 use brickfs_common::snapshot::serving::image_of;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::reserve_percent;
@@ -32,8 +32,8 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// The share of the disk above the reserve that is left to programs.
-const HEADROOM_PERCENT: u8 = 5;
+/// The share of the disk above the reserve that is left to programs. An incoming brick may get as full as the old one.
+const HEADROOM_PERCENT: u8 = 1;
 /// An unfinished image is deleted when writing it has failed this often.
 const WRITE_FAILURES_MAX: u32 = 3;
 /// After that, or a lack of space, the job pauses this many times as long as the wasted attempt took.
@@ -84,6 +84,10 @@ impl Site {
         Path::new(&self.member.path)
     }
 
+    fn now_ms(&self) -> u64 {
+        self.volume.world().now().sec.unsigned_abs() * 1_000
+    }
+
     fn space(&self) -> Option<Space> {
         self.volume.lock().brick(self.set)?.disk().space().ok()
     }
@@ -99,8 +103,7 @@ impl Site {
 
     async fn announce(&self, state: &VolumeState, number: u64) -> Result<Step, String> {
         let action = SnapshotAction::Healed { number, holder: (self.member.brick, self.member.incarnation) };
-        let now_ms = self.volume.world().now().sec.unsigned_abs() * 1_000;
-        match (self.propose)(Command::Snapshot { volume: state.map.id, action, now_ms }).await {
+        match (self.propose)(Command::Snapshot { volume: state.map.id, action, now_ms: self.now_ms() }).await {
             true => Ok(Step::Wait(COMMIT_DELAY)),
             false => Err("the cluster does not record a healed image: see 'brickctl cluster status'".to_owned()),
         }
@@ -124,9 +127,7 @@ enum Trouble {
     NoAnswer,
     #[error("no other brick can read its image ({0}): check their disks, or delete the snapshot")]
     Unreadable(Stop),
-    #[error(
-        "its image would leave less than {HEADROOM_PERCENT}% of the disk to programs: free space, or delete snapshots"
-    )]
+    #[error("its image would fill the disk: free space, or delete snapshots")]
     NoSpace,
     #[error("cannot write its image: {0:#}")]
     Unwritable(#[from] anyhow::Error),
@@ -176,7 +177,8 @@ impl Task for Healer<'_> {
         self.partial.take_if(|partial| partial.number != snapshot.number);
         let share = self.partial.as_ref().map_or(0.0, |partial| partial.importer.progress());
         job.set_progress((self.healed as f64 + share) / (self.healed + missing.len()) as f64);
-        let advanced = match images::is_short(space, reserve_percent(&state.map.options) + HEADROOM_PERCENT) {
+        let headroom = if state.members().any(|it| it.brick == site.member.brick) { HEADROOM_PERCENT } else { 0 };
+        let advanced = match images::is_short(space, reserve_percent(&state.map.options) + headroom) {
             true => Err(Trouble::NoSpace),
             false => self.advance(&state, snapshot).await,
         };
@@ -190,7 +192,12 @@ impl Healer<'_> {
         missing.iter().copied().min_by_key(|it| {
             let has_source = it.copies(&state.map, set.id).any(|holder| is_working(set, holder.brick));
             let is_open = self.partial.as_ref().is_some_and(|partial| partial.number == it.number);
-            (!has_source, !is_open, self.failures.get(&it.number).map(|(at, _)| *at))
+            (
+                !has_source,
+                !is_open,
+                self.failures.get(&it.number).map(|(at, _)| *at),
+                !is_awaited(state, set, it, self.site.now_ms()),
+            )
         })
     }
 
