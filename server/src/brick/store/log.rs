@@ -66,8 +66,13 @@ impl EffectLog {
 
     /// Opens the log and reads every record, oldest first.
     pub fn open(dir: &Path) -> anyhow::Result<(EffectLog, Vec<Effect>)> {
+        EffectLog::open_with(dir, OFlags::RDWR)
+    }
+
+    /// The same with this access mode.
+    pub fn open_with(dir: &Path, access: OFlags) -> anyhow::Result<(EffectLog, Vec<Effect>)> {
         let open = |name: &str| {
-            File::open_with(dir.join(name), OFlags::RDWR)
+            File::open_with(dir.join(name), access)
                 .with_context(|| format!("effect log segment {} is missing", dir.join(name).display()))
         };
         let segments = [open("0")?, open("1")?];

@@ -2,11 +2,13 @@
 
 use super::support::*;
 use crate::brick::images::Reply as ImageReply;
-use crate::brick::sim::disk::brick_path;
 use crate::brick::sim::disk::content::Corruption::{self, BadSector, FlippedByte};
+use crate::brick::sim::disk::{Failure, brick_path};
 use crate::brick::sim::{manager, oracle};
 use crate::brick::store::checksums::Checksums;
+use crate::brick::store::fs;
 use crate::brick::store::images::path_of;
+use crate::brick::store::posix::handle_path;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::snapshot::Snapshot;
 use std::sync::Arc;
@@ -162,4 +164,30 @@ fn only_a_piece_without_any_good_copy_stays_damaged() {
         })
     };
     assert_eq!([FlippedByte, BadSector].map(heal), [[Some(7), Some(7), None, Some(7), Some(7)]; 2]);
+}
+
+#[test]
+fn a_file_that_the_first_holder_has_lost_comes_from_the_second() {
+    with_absent_replica(3, |stage| {
+        let (file, number) = (make_file(stage, ROOT, 1), take_snapshot(stage));
+        let handle = path_of(&brick_path(0, 0), number).join(".brickfs/handles").join(handle_path(&file.gfid));
+        stage.cluster.nodes[0].disks.as_operator(|| fs::remove_file(handle)).unwrap();
+        stage.boot(2);
+        stage.until(|| is_healed(stage));
+        assert_eq!(verified(stage, (2, number), file, 0), Some(7));
+    });
+}
+
+#[test]
+fn a_holder_with_a_read_only_disk_gives_its_image() {
+    with_absent_replica(2, |stage| {
+        let (file, number) = (make_file(stage, ROOT, 1), take_snapshot(stage));
+        let first = stage.hold(peer!(Image(_)));
+        stage.boot(1);
+        stage.until(|| stage.hits(first) > 0 && stage.in_sync(0).len() == 2);
+        stage.fail_disk(0, 0, Some(Failure::Changes));
+        stage.release(first);
+        stage.until(|| is_healed(stage));
+        assert_eq!(verified(stage, (1, number), file, 0), Some(7));
+    });
 }

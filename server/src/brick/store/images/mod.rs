@@ -74,19 +74,20 @@ pub fn create(path: &Path, identity: &BrickIdentity, now: Timestamp, has_checksu
     Ok(TreeClone::new(open_unsealed(path, identity.set)?, has_checksums)?)
 }
 
-/// Opens a sealed image for reading.
+/// Opens a sealed image for reading, also on a full or read-only disk.
 pub fn open(path: &Path, set: SetId) -> anyhow::Result<PosixStore> {
     open_as(path, set, true)
 }
 
 /// Opens an image that is being built.
 pub fn open_unsealed(path: &Path, set: SetId) -> anyhow::Result<PosixStore> {
+    skip_recovery(path)?;
     open_as(path, set, false)
 }
 
 fn open_as(path: &Path, set: SetId, is_sealed: bool) -> anyhow::Result<PosixStore> {
-    skip_recovery(path)?;
-    let (log, _) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
+    let access = if is_sealed { OFlags::RDONLY } else { OFlags::RDWR };
+    let (log, _) = EffectLog::open_with(&path.join(DOT_DIR).join("log"), access)?;
     PosixStore::open_as(path, set, log, Default::default(), is_sealed)
         .map_err(|error| anyhow!("cannot open {}: {error}", path.display()))
 }

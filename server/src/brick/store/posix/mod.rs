@@ -260,7 +260,7 @@ impl PosixStore {
             limbo: sub("limbo")?,
             tmp,
             // After all else that can fail to open: it records that the brick is in use.
-            mount: MountRecord::open(path, root.clone())?,
+            mount: MountRecord::open(path, root.clone(), is_sealed)?,
             checksums: checksums::Owner::new(path, dot.clone()),
             counting: None,
             root,

@@ -68,8 +68,9 @@ pub(super) struct MountRecord {
 
 impl MountRecord {
     /// Reads the record of the brick at `path`. Unless power may have been lost, records that the brick is in use.
-    pub fn open(path: &Path, root: Arc<File>) -> Result<MountRecord, Errno> {
-        let previous = read_record(path).unwrap_or_default();
+    /// A sealed image has nothing to lose, and needs no record.
+    pub fn open(path: &Path, root: Arc<File>, is_sealed: bool) -> Result<MountRecord, Errno> {
+        let previous = read_record(path).ok().filter(|_| !is_sealed).unwrap_or_default();
         let mut record = MountRecord {
             path: path.to_owned(),
             root,
@@ -77,7 +78,7 @@ impl MountRecord {
             is_unseen: fs::exists(unseen_file(path)).unwrap_or(false),
             previous,
         };
-        record.lost_power = record.look_at_mount()?;
+        record.lost_power = !is_sealed && record.look_at_mount()?;
         Ok(record)
     }
 

@@ -1,7 +1,7 @@
 //! Reads an image for a transfer. A query says where to go on, so the state kept here only saves listing again.
 
 use super::super::data::Extent;
-use super::super::{PIECE_MAX_BYTES, PosixStore, damage, object_in, read_key};
+use super::super::{PIECE_MAX_BYTES, PosixStore, damage, lacks_object, object_in, read_key};
 use super::sharing::{self, Sharing};
 use super::{Batch, CELL_BYTES, Cursor, Item, Position, Query, digest_of};
 use crate::brick::store::checksums::{DAMAGED, PIECE_BYTES, objects};
@@ -68,7 +68,7 @@ impl Draft {
             Item::Digests(_, range, _) => (range.end - range.start) as usize / WEIGHT_RATIO,
             Item::Unchanged(_, range, _) => (range.end - range.start) as usize / WEIGHT_RATIO.pow(2),
             Item::Damaged(_, pieces) => pieces.len() * PIECE_BYTES as usize,
-            Item::DamagedName(..) | Item::Reserved(..) => 0,
+            Item::Gone(..) | Item::DamagedName(..) | Item::Reserved(..) => 0,
         };
         self.items.push(item);
     }
@@ -143,7 +143,10 @@ impl Exporter {
                 None => self.list_objects(Area::ALL, after, Position::Directories(None))?,
             },
             Position::Data(gfid, TO_END) => {
-                draft.add(Item::Closing(gfid, self.state_of(gfid)?));
+                match self.state_of(gfid)? {
+                    state if object_in(&state).is_some() => draft.add(Item::Closing(gfid, state)),
+                    _ => self.describe_gone(gfid, draft)?,
+                }
                 (self.position, draft.sharing) = (Position::Objects(Some(gfid)), Sharing::default());
             }
             Position::Data(gfid, at) => self.position = Position::Data(gfid, self.describe_data(gfid, at, draft)?),
@@ -162,6 +165,11 @@ impl Exporter {
 
     fn state_of(&mut self, gfid: Gfid) -> Result<Bytes, Errno> {
         Ok(read_key(&mut self.store, &Key::Object { gfid }, 0)?.1)
+    }
+
+    fn describe_gone(&mut self, gfid: Gfid, draft: &mut Draft) -> Result<(), Errno> {
+        draft.accepts_damage.then_some(()).ok_or(DAMAGED)?;
+        self.state_of(gfid).map(|state| draft.add(Item::Gone(gfid, state)))
     }
 
     /// Lists further objects, or goes on to `next` if there are none.
@@ -208,7 +216,10 @@ impl Exporter {
     }
 
     fn describe_name(&mut self, parent: Gfid, name: Vec<u8>, draft: &mut Draft) -> Result<(), Errno> {
-        match read_key(&mut self.store, &Key::Entry { parent, name: name.clone() }, 0) {
+        let read = read_key(&mut self.store, &Key::Entry { parent, name: name.clone() }, 0);
+        let object = read.as_ref().ok().and_then(|(_, state)| object_in(state));
+        let has_lost_handle = object.is_some_and(|(gfid, _)| lacks_object(&mut self.store, &gfid));
+        match if has_lost_handle { Err(DAMAGED) } else { read } {
             Ok((key, state)) => draft.add(Item::State(key, state)),
             Err(error) if is_damage(error) && draft.accepts_damage => {
                 draft.add(Item::DamagedName(parent, name.clone()))
@@ -258,7 +269,7 @@ impl Exporter {
         let first = start - start % PIECE_BYTES;
         let damaged: Vec<u64> = loop {
             match damage::read_piece(&mut self.store, gfid, (start, end), PIECE_MAX_BYTES) {
-                Ok((_, None, _)) => return Err(Errno::ESTALE),
+                Ok((_, None, _)) => return self.describe_gone(*gfid, draft).map(|()| (Vec::new(), TO_END)),
                 Ok((reserved, Some(state), damage)) if damage.is_empty() => {
                     reserved.ranges.into_iter().for_each(|range| draft.add(Item::Reserved(*gfid, range)));
                     return Ok((state.extents, reserved.end));

@@ -1,7 +1,7 @@
 //! Builds an image from the batches of a transfer. After a crash it goes on from an earlier position, and writes everything
 //! after that again.
 
-use super::super::{PosixStore, check_place, lacks_object, object_in, place, take_over};
+use super::super::{PosixStore, check_place, place, take_over};
 use super::{Batch, CELL_BYTES, Cursor, Digest, Item, Position, Query, digest_of};
 use crate::brick::store::checksums::{Checkpoint, Checksums, PIECE_BYTES, Sum, objects, sum_of};
 use crate::brick::store::feed::Edit;
@@ -133,11 +133,12 @@ impl Importer {
 
     fn apply_item(&mut self, item: Item) -> Result<(), Errno> {
         match item {
-            Item::State(Key::Entry { parent, name }, state)
-                if object_in(&state).is_some_and(|(gfid, _)| lacks_object(&mut self.image, &gfid)) =>
-            {
-                self.add_damaged_name(&parent, &name)?
+            Item::Gone(gfid, state) => {
+                self.closings.retain(|closing| closing.0 != gfid);
+                self.cursor.wanted.retain(|wanted| wanted.0 != gfid);
+                take_over(&mut self.image, &Key::Object { gfid }, &state)?;
             }
+            // A name fails if an earlier holder has lost its file. The image is then built again, from this holder.
             Item::State(key, state) => {
                 take_over(&mut self.image, &key, &state)?;
                 self.counts.0 += 1;
