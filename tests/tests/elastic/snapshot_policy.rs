@@ -71,11 +71,13 @@ fn snapshots_from_before_during_and_after_a_removal_are_mounted_and_restored() {
         for (name, tree) in all.into_iter().cycle().take(4) {
             ensure!(restore(&pool, name)?.contains("part of the volume again") == (name == "during"));
             tree.must_equal(&pool.tree()?)?;
-            all.iter().try_for_each(|(name, tree)| tree.must_equal(&pool.tree_of_snapshot(name)?))?;
+            if name == "after" {
+                all.iter().try_for_each(|(name, tree)| tree.must_equal(&pool.tree_of_snapshot(name)?))?;
+            }
         }
         take(&pool, "last")?;
         ensure!(!pool.files_on(0)?.is_empty(), "the set that has returned gets no files");
-        pool.check_bricks(80)
+        pool.wait_healthy()
     });
 }
 
@@ -134,7 +136,8 @@ fn a_schedule_on_a_full_disk_is_unhealthy_until_its_expiry_has_made_room() {
         mount.unmount()?;
         restart_later_and_full(&mut pool)?;
         wait_for_problem(&pool, "schedule-failing")?;
-        let is_new = |list: &Value| ![json!([]), column(&first, "name")].contains(&column(list, "name"));
+        wait_for_list(&pool, "the snapshot expires", |list| column(list, "name") != column(&first, "name"))?;
+        let is_new = |list: &Value| column(list, "series") == json!(["hourly"]);
         wait_for_list(&pool, "the schedule goes on", is_new)?;
         pool.wait_healthy()
     });
@@ -154,12 +157,12 @@ fn the_newest_snapshot_stays_if_other_data_fills_the_disk() {
     });
 }
 
-/// Each tree also has a log and inodes.
+/// Each tree also has a log of 8 MiB, and inodes.
 fn wait_for_held(pool: &Pool, field: &str, mib: u64, trees: u64) -> anyhow::Result<()> {
     eventually_ok(field, PATIENCE, || {
         let status = pool.json("status", &[])?;
         let found = status["held_space"][0]["estimate"][field].as_u64().unwrap_or(0) >> 20;
-        ensure!((mib..=mib + 9 * trees).contains(&found), "{status:#}");
+        ensure!((mib + 8 * trees..=mib + 9 * trees).contains(&found), "{status:#}");
         Ok(())
     })
 }

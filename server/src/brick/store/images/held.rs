@@ -73,7 +73,8 @@ impl Survey<'_> {
             };
             Some(inode_bytes + sum_extents(&file, own).unwrap_or(file.allocated))
         })?;
-        Ok(files + fs::lstat(tree.join(DOT_DIR).join("log")).map_or(0, |log| log.st_blocks as u64 * 512))
+        let log = fs::read_dir(tree.join(DOT_DIR).join("log")).into_iter().flatten().flatten();
+        Ok(files + log.filter_map(|(path, _)| fs::lstat(path).ok()).map(|it| it.st_blocks as u64 * 512).sum::<u64>())
     }
 
     fn sum(&mut self, tree: &Path, bytes_of: impl Fn(&Found) -> Option<u64>) -> Result<u64, Errno> {
