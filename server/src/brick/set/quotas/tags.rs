@@ -236,8 +236,8 @@ pub fn tag_entries(set: &mut SetEngine, now: Timestamp, dir: &Gfid, names: &[Vec
         let (project, is_striped) = (proper_project(set, &meta, outer), meta.flags & IS_STRIPED != 0);
         let is_wrong = project != meta.project;
         steps.extend(is_wrong.then_some(Step::Tag { gfid: meta.gfid.0, project }));
-        if is_wrong && meta.kind != Kind::Directory {
-            outside_names::note_tagged(set, &meta.gfid, project);
+        if meta.project != outer && meta.kind != Kind::Directory {
+            outside_names::note_apart(set, &meta.gfid, if is_wrong { meta.project } else { outer });
         }
         if is_striped {
             set.store.note_if_resizing(meta.gfid);

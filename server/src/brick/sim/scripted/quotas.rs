@@ -463,3 +463,17 @@ fn a_lost_limit_is_reported_after_a_restart_and_returns_with_its_path() {
         assert_eq!(stage.call(write(file, 0, &[1; 8_192])).err(), Some(Errno::EDQUOT));
     });
 }
+
+#[test]
+fn a_file_is_linked_into_a_neighbouring_quota_only_if_it_has_a_name_there() {
+    play(volume(1, 1), |stage| {
+        let [data, backup, other] = ["data", "backup", "other"].map(|name| stage.mkdir((ROOT, name)));
+        let file = stage.create((data, "file"));
+        stage.run(link(file, (backup, "1")));
+        for (project, dir) in [(1, data), (2, backup), (3, other)] {
+            set_quota(stage, project, dir, Some(MIB), None);
+        }
+        assert_eq!(stage.call(link(file, (other, "1"))).err(), Some(Errno::EXDEV));
+        _ = [link(file, (backup, "2")), unlink((backup, "1")), unlink((backup, "2"))].map(|fop| stage.run(fop));
+    });
+}
