@@ -20,6 +20,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const SPARSE_MAX: usize = 1 << 20;
 /// Most files that wait to be mapped. Further ones keep their estimate.
 const UNMAPPED_MAX: usize = 1 << 20;
+/// A recount puts mapping off until so many files wait, so that one fragmented file does not delay its totals.
+const DEFERRED_MAX: usize = if cfg!(test) { 2 } else { 65_536 };
+/// Files in one step of the mapping.
+const MAPPED_AT_ONCE: usize = 16;
 /// After so many objects have changed ahead of a recount, its listing starts again from where it is.
 const TOUCHED_MAX: usize = if cfg!(test) { 8 } else { 65_536 };
 const FILE_VERSION: u8 = 1;
@@ -143,8 +147,8 @@ pub enum RecountStep {
     List(u64, Gfid),
     /// This object has to be passed to `UsageLedger::count`.
     Count(Gfid),
-    /// This file has to be passed to `UsageStore::map_file`.
-    Map(Gfid),
+    /// These files have to be passed to `UsageStore::map_file`.
+    Map(Vec<Gfid>),
     /// A repair is still running, and would start the recount again.
     Wait,
 }
@@ -217,6 +221,11 @@ impl UsageLedger {
     /// Whether the totals are an estimate.
     pub fn is_recounting(&self) -> bool {
         self.recount.is_some() || !self.unmapped.is_empty()
+    }
+
+    /// See `UsageStore::has_counted_objects`.
+    pub fn has_counted_objects(&self) -> bool {
+        self.recount.is_none()
     }
 
     /// False for an object that a recount has yet to reach.
@@ -296,16 +305,15 @@ impl UsageLedger {
 
     /// The next step of a recount, or `None` once it has ended. All changes must be settled before a step.
     pub fn recount_step(&mut self) -> Option<RecountStep> {
-        if let Some(gfid) = self.unmapped.keys().next() {
-            return Some(RecountStep::Map(*gfid));
+        if let Some(recount) = self.recount.as_ref().filter(|_| self.unmapped.len() < DEFERRED_MAX) {
+            match (recount.listed.first(), recount.unlisted) {
+                (Some(gfid), _) => return Some(RecountStep::Count(*gfid)),
+                (None, Some(from)) => return Some(RecountStep::List(recount.listing, from)),
+                (None, None) => self.totals = self.recount.take()?.totals,
+            }
         }
-        let recount = self.recount.as_ref()?;
-        match (recount.listed.first(), recount.unlisted) {
-            (Some(gfid), _) => return Some(RecountStep::Count(*gfid)),
-            (None, Some(from)) => return Some(RecountStep::List(recount.listing, from)),
-            (None, None) => self.totals = self.recount.take()?.totals,
-        }
-        None
+        let files: Vec<Gfid> = self.unmapped.keys().copied().take(MAPPED_AT_ONCE).collect();
+        (!files.is_empty()).then_some(RecountStep::Map(files))
     }
 
     /// Answers `RecountStep::List` with the objects below `next`.
@@ -335,6 +343,8 @@ pub trait UsageStore {
     fn count_usage(&mut self, is_wanted: bool);
     /// The usage by project, and whether it is exact.
     fn usage(&mut self) -> (Totals, bool);
+    /// Whether the usage includes every object, even if some files count an estimate.
+    fn has_counted_objects(&self) -> bool;
     /// Call it every second. Returns the work that stores an estimate for the next start, if that is due.
     fn tick_usage(&mut self) -> Option<DiskWork>;
     /// Does a little of a recount. Returns its next step, unless it has ended.
@@ -342,7 +352,7 @@ pub trait UsageStore {
     /// The work that reads what the next `map_file` needs into the kernel's cache.
     fn warm_file(&mut self, gfid: &Gfid) -> Option<DiskWork>;
     /// Maps the next part of a file.
-    fn map_file(&mut self, gfid: &Gfid);
+    fn map_file(&mut self, gfid: &Gfid) -> Result<(), Errno>;
     /// The bytes that do not count yet in a range of whole blocks within a file.
     fn holes_in(&mut self, gfid: &Gfid, range: Range<u64>) -> Result<u64, Errno>;
     /// See `UsageLedger::list`.
@@ -410,7 +420,7 @@ mod tests {
         ledger.note_before(FILE, None);
         ledger.settle(FILE, image, half);
         let mut ledger = UsageLedger::new(&ledger.encode(true), true);
-        assert!(ledger.is_recounting() && matches!(ledger.recount_step(), Some(RecountStep::Map(FILE))));
+        assert!(ledger.is_recounting() && matches!(ledger.recount_step(), Some(RecountStep::Map(_))));
         assert_eq!((ledger.footprint(&FILE, image), ledger.totals()[&1].bytes), (half, 1 << 20));
         ledger.note_before(FILE, image);
         ledger.settle(FILE, image, BLOCK);

@@ -154,8 +154,8 @@ fn release_orphans(set: &mut SetEngine, now: Timestamp) -> Result<bool, Stop> {
     let table = set.quotas.table.clone();
     let is_leaving = |project: &Project| table.all.get(project).is_some_and(|it| it.stage == Stage::Untagging);
     let may_have_objects = |set: &mut SetEngine| {
-        let (totals, is_exact) = set.store.usage();
-        if is_exact { totals.keys().any(is_leaving) } else { table.all.keys().any(is_leaving) }
+        let totals = set.store.usage().0;
+        if set.store.has_counted_objects() { totals.keys().any(is_leaving) } else { table.all.keys().any(is_leaving) }
     };
     if !may_have_objects(set) {
         return Ok(false);

@@ -206,15 +206,18 @@ impl PosixStore {
             measure.allocated >= measure.rounded_size() && (self.speculation.is_none() || measure.size <= BLOCK_BYTES);
         match measure.allocated {
             _ if is_dense => Footprint::complete(measure.rounded_size()),
-            ..=MAPPED_AT_ONCE_BYTES => self.map_part(gfid, measure, known),
+            ..=MAPPED_AT_ONCE_BYTES => self.map_part(gfid, measure, known).unwrap_or(known),
             _ => known,
         }
     }
 
-    /// A file that cannot be mapped keeps its estimate.
-    fn map_part(&self, gfid: &Gfid, measure: Measure, known: Footprint) -> Footprint {
+    /// A damaged file keeps its estimate. Those who use it report the damage.
+    fn map_part(&self, gfid: &Gfid, measure: Measure, known: Footprint) -> Result<Footprint, Errno> {
         let mapped = self.open_object(gfid, OFlags::RDONLY).and_then(|file| footprints::advance(&file, known, false));
-        mapped.unwrap_or(Footprint::complete(measure.estimate().bytes))
+        match mapped {
+            Ok(_) | Err(Errno(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EINTR | libc::EAGAIN)) => mapped,
+            Err(_) => Ok(Footprint::complete(measure.estimate().bytes)),
+        }
     }
 
     fn settle_usage(&mut self) {
@@ -245,6 +248,10 @@ impl UsageStore for PosixStore {
         self.settle_usage();
         let ledger = self.counting.as_ref().map(|it| &it.ledger);
         ledger.map(|ledger| (ledger.totals().clone(), !ledger.is_recounting())).unwrap_or_default()
+    }
+
+    fn has_counted_objects(&self) -> bool {
+        self.counting.as_ref().is_some_and(|it| it.ledger.has_counted_objects())
     }
 
     fn tick_usage(&mut self) -> Option<DiskWork> {
@@ -283,12 +290,13 @@ impl UsageStore for PosixStore {
         Some(Box::new(move || _ = footprints::advance(&file, known, true)))
     }
 
-    fn map_file(&mut self, gfid: &Gfid) {
+    fn map_file(&mut self, gfid: &Gfid) -> Result<(), Errno> {
         self.expect_changes([*gfid]);
         if let (Some(measure), Some(tally)) = (self.measure(gfid), self.tally(gfid)) {
-            tally.set(self.map_part(gfid, measure, tally.get()));
+            tally.set(self.map_part(gfid, measure, tally.get())?);
         }
         self.settle_usage();
+        Ok(())
     }
 
     fn holes_in(&mut self, gfid: &Gfid, range: Range<u64>) -> Result<u64, Errno> {

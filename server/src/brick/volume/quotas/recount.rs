@@ -77,9 +77,12 @@ impl Task for Recount<'_> {
             None => return Ok(Step::Done),
             Some((RecountStep::Wait, _)) => return Ok(Step::Wait(WAIT)),
             Some((RecountStep::Count(_), _)) => return Ok(Step::More),
-            Some((RecountStep::Map(gfid), _)) => {
-                self.brick.with(|store| store.warm_file(&gfid)).flatten().into_iter().for_each(|warm| warm());
-                self.brick.with(|store| store.map_file(&gfid));
+            Some((RecountStep::Map(files), _)) => {
+                for gfid in files {
+                    self.brick.with(|store| store.warm_file(&gfid)).flatten().into_iter().for_each(|warm| warm());
+                    let mapped = self.brick.with(|store| store.map_file(&gfid)).transpose();
+                    mapped.map_err(|error| format!("cannot map the blocks of file {gfid}: {error}"))?;
+                }
                 return Ok(Step::More);
             }
             Some((RecountStep::List(listing, from), path)) => (listing, from, path),
