@@ -33,8 +33,10 @@ const XFS_EOF_FLAGS_SYNC: u32 = 1;
 
 /// The pause between two reclaims that are not urgent.
 const RECLAIM_EVERY: Duration = Duration::from_secs(5);
-/// How long a request waits for an urgent one. XFS also finishes all pending deletions, which can take minutes.
-const RECLAIM_PATIENCE: Duration = Duration::from_millis(100);
+/// That pause doubles up to this while the brick stays full.
+const RECLAIM_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// How long requests wait for urgent ones in each second. XFS also finishes all pending deletions, which can take minutes.
+const RECLAIM_PATIENCE: Duration = Duration::from_millis(250);
 
 /// The countermeasures for one brick.
 pub(super) struct Speculation {
@@ -49,6 +51,10 @@ struct Reclaim {
     began: Instant,
     /// The most spare bytes that were seen since it ended.
     peak_bytes: u64,
+    /// The time until the next one, unless that is urgent.
+    pause: Duration,
+    /// When the present second began, and how long requests have waited in it.
+    waited: (Instant, Duration),
     /// Disconnects when it ends.
     end: mpsc::Receiver<()>,
 }
@@ -62,7 +68,13 @@ impl Speculation {
             root: root.clone(),
             block_bytes: found.f_bsize as u64,
             shares_blocks: AtomicBool::new(true),
-            last_reclaim: Mutex::new(Reclaim { began: Instant::now(), peak_bytes: 0, end: mpsc::channel().1 }),
+            last_reclaim: Mutex::new(Reclaim {
+                began: Instant::now(),
+                peak_bytes: 0,
+                pause: RECLAIM_EVERY,
+                waited: (Instant::now(), Duration::ZERO),
+                end: mpsc::channel().1,
+            }),
         }))
     }
 
@@ -108,19 +120,27 @@ impl Speculation {
             return false;
         }
         last.peak_bytes = last.peak_bytes.max(spare_bytes);
+        if spare_bytes > 0 {
+            last.pause = RECLAIM_EVERY;
+        }
         let is_urgent = spare_bytes < last.peak_bytes / 2;
-        let is_due = last.peak_bytes - spare_bytes >= last.peak_bytes / 100 && last.began.elapsed() >= RECLAIM_EVERY;
+        let is_due = last.peak_bytes - spare_bytes >= last.peak_bytes / 100 && last.began.elapsed() >= last.pause;
         if !is_urgent && !is_due {
             return false;
         }
         let (root, (running, end)) = (self.root.clone(), mpsc::channel());
-        *last = Reclaim { began: Instant::now(), peak_bytes: spare_bytes, end };
+        let (began, pause) = (Instant::now(), RECLAIM_PAUSE_MAX.min(last.pause * 2));
+        let waited = if last.waited.0.elapsed().as_secs() == 0 { last.waited } else { (began, Duration::ZERO) };
+        *last = Reclaim { began, peak_bytes: spare_bytes, pause, waited, end };
         let work = move || {
             free_speculative_blocks(&root).ok();
             drop(running);
         };
         std::thread::Builder::new().name("brick-reclaim".to_owned()).spawn(work).ok();
-        is_urgent && last.end.recv_timeout(RECLAIM_PATIENCE) == Err(mpsc::RecvTimeoutError::Disconnected)
+        let patience = RECLAIM_PATIENCE.saturating_sub(waited.1);
+        let has_ended = is_urgent && last.end.recv_timeout(patience) == Err(mpsc::RecvTimeoutError::Disconnected);
+        last.waited.1 += began.elapsed();
+        has_ended
     }
 }
 
