@@ -68,7 +68,7 @@ impl Draft {
             Item::Digests(_, range, _) => (range.end - range.start) as usize / WEIGHT_RATIO,
             Item::Unchanged(_, range, _) => (range.end - range.start) as usize / WEIGHT_RATIO.pow(2),
             Item::Damaged(_, pieces) => pieces.len() * PIECE_BYTES as usize,
-            Item::Gone(..) | Item::DamagedName(..) | Item::Reserved(..) => 0,
+            Item::DamagedName(..) | Item::Reserved(..) => 0,
         };
         self.items.push(item);
     }
@@ -145,7 +145,7 @@ impl Exporter {
             Position::Data(gfid, TO_END) => {
                 match self.state_of(gfid)? {
                     state if object_in(&state).is_some() => draft.add(Item::Closing(gfid, state)),
-                    _ => self.describe_gone(gfid, draft)?,
+                    _ => return Err(Errno::ESTALE),
                 }
                 (self.position, draft.sharing) = (Position::Objects(Some(gfid)), Sharing::default());
             }
@@ -165,11 +165,6 @@ impl Exporter {
 
     fn state_of(&mut self, gfid: Gfid) -> Result<Bytes, Errno> {
         Ok(read_key(&mut self.store, &Key::Object { gfid }, 0)?.1)
-    }
-
-    fn describe_gone(&mut self, gfid: Gfid, draft: &mut Draft) -> Result<(), Errno> {
-        draft.accepts_damage.then_some(()).ok_or(DAMAGED)?;
-        self.state_of(gfid).map(|state| draft.add(Item::Gone(gfid, state)))
     }
 
     /// Lists further objects, or goes on to `next` if there are none.
@@ -269,7 +264,7 @@ impl Exporter {
         let first = start - start % PIECE_BYTES;
         let damaged: Vec<u64> = loop {
             match damage::read_piece(&mut self.store, gfid, (start, end), PIECE_MAX_BYTES) {
-                Ok((_, None, _)) => return self.describe_gone(*gfid, draft).map(|()| (Vec::new(), TO_END)),
+                Ok((_, None, _)) => return Err(Errno::ESTALE),
                 Ok((reserved, Some(state), damage)) if damage.is_empty() => {
                     reserved.ranges.into_iter().for_each(|range| draft.add(Item::Reserved(*gfid, range)));
                     return Ok((state.extents, reserved.end));

@@ -133,11 +133,6 @@ impl Importer {
 
     fn apply_item(&mut self, item: Item) -> Result<(), Errno> {
         match item {
-            Item::Gone(gfid, state) => {
-                self.closings.retain(|closing| closing.0 != gfid);
-                self.cursor.wanted.retain(|wanted| wanted.0 != gfid);
-                take_over(&mut self.image, &Key::Object { gfid }, &state)?;
-            }
             // A name fails if an earlier holder has lost its file. The image is then built again, from this holder.
             Item::State(key, state) => {
                 take_over(&mut self.image, &key, &state)?;

@@ -116,6 +116,4 @@ enum Item {
     Reserved(Gfid, Range<u64>),
     /// The file in which other images list such ranges.
     Reservations(Bytes),
-    /// The state of a file that no holder has any more. Mounting an image deletes its files without a name.
-    Gone(Gfid, Bytes),
 }
