@@ -48,6 +48,7 @@ pub async fn run(node: Arc<Node>, bricks: Arc<Bricks>) {
                 used: HashMap::new(),
                 warned: None,
                 examined: 0,
+                mounted: Vec::new(),
             };
             let (worker, volume) = (earlier.unwrap_or_else(new), volume.clone());
             workers.insert(name.clone(), tokio::task::spawn_blocking(move || worker.work(&volume)));
@@ -64,6 +65,8 @@ struct Worker {
     warned: Option<Instant>,
     /// The last failed attempt of the schedule for which the newest snapshot was measured.
     examined: u64,
+    /// The snapshots that were mounted at the last tick.
+    mounted: Vec<VolumeId>,
 }
 
 impl Worker {
@@ -75,6 +78,7 @@ impl Worker {
             tracing::warn!(volume = volume.map.name, %brick, number, "a brick has lost its image of a snapshot");
             self.send(volume, SnapshotAction::Lost { number, brick });
         }
+        self.await_closed(volume);
         let collected = collect_garbage(volume, self.node.id);
         for action in super::drained::find_news(&self.node, volume, collected.is_ok()) {
             self.send(volume, action);
@@ -91,6 +95,15 @@ impl Worker {
             .iter()
             .for_each(|restore| super::restore::stage(&self.node, &self.bricks, volume, restore));
         self
+    }
+
+    /// A mounted snapshot that was deleted has to be closed before its images go.
+    fn await_closed(&mut self, volume: &VolumeState) {
+        let mounted = volume.snapshots.all.iter().filter(|it| it.servers.is_some()).map(|it| it.id).collect();
+        let earlier = std::mem::replace(&mut self.mounted, mounted);
+        if earlier.iter().any(|id| !self.mounted.contains(id)) {
+            self.node.state().iter().for_each(|state| self.bricks.follow(state));
+        }
     }
 
     fn expire_newest(&mut self, volume: &VolumeState) {
