@@ -11,7 +11,8 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-/// So long it may take until programs have done what is waited for.
+/// The programs have to make so many steps within `PATIENCE`.
+const STAGE_STEPS: u64 = 50;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// A volume whose parts lose their power, each for itself. They are numbered from 0.
@@ -45,8 +46,11 @@ pub fn work_until_power_loss<P: Program>(
     let (steps, is_over) = (AtomicU64::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let working: Vec<_> = programs.iter_mut().map(|one| scope.spawn(|| one.work(&steps, &is_over))).collect();
-        let is_enough = || steps.load(Ordering::Relaxed) >= wanted || working.iter().any(|one| one.is_finished());
-        let waited = eventually("programs work", PATIENCE, is_enough);
+        let has_reached =
+            |count: u64| steps.load(Ordering::Relaxed) >= count || working.iter().any(|one| one.is_finished());
+        let waited = (1..=wanted.div_ceil(STAGE_STEPS)).try_for_each(|stage| {
+            eventually("programs work", PATIENCE, || has_reached(wanted.min(stage * STAGE_STEPS)))
+        });
         let failed: Vec<bool> = working.iter().map(|one| one.is_finished()).collect();
         let lost = machine.lose_power(mount, parts);
         // Whatever went wrong: the programs end.
