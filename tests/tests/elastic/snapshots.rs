@@ -168,7 +168,8 @@ fn a_restore_that_a_start_of_the_volume_cancels_fails() {
         let mut pool = Pool::start(case, 3, 1, 3)?;
         pool.snapshot("create", &["s", "--copy"])?.ok()?;
         pool.volume("stop", &[])?.ok()?;
-        pool.nodes.kill(3)?;
+        // The brick hangs when it opens this. A dead node would be skipped.
+        shell(r#"cd "$1"/.brickfs/snapshots/[0-9]* && mkfifo .brickfs/reserved"#, &[&pool.path(0, 2)])?.ok()?;
         let socket = pool.nodes.socket(1);
         std::thread::scope(|scope| {
             let line = r#""$1/brickctl" --socket "$2" -y snapshot restore vol s"#;
@@ -178,7 +179,7 @@ fn a_restore_that_a_start_of_the_volume_cancels_fails() {
             pool.volume("start", &[])?.ok()?;
             let line = waited.and(restore.join().unwrap())?;
             ensure!(line.contains("keeps its contents"), "{line}");
-            Ok(())
+            pool.nodes.kill(3)
         })
     });
 }
