@@ -80,6 +80,15 @@ fn name_some(snapshots: &[&Snapshot]) -> Option<String> {
     Some(format!("snapshot '{}'{more}", first.name))
 }
 
+/// Names the snapshots of which this brick has the only working image. A brick that has failed has none.
+pub(crate) fn held_only_by(volume: &VolumeState, brick: BrickId) -> Option<String> {
+    let set = volume.map.live_sets().find(|set| set.member(brick).is_some())?;
+    let is_last = |snapshot: &&Snapshot| {
+        snapshot.copies(&volume.map, set.id).map(|it| it.brick).filter(|it| is_working(set, *it)).eq([brick])
+    };
+    name_some(&Vec::from_iter(volume.snapshots.all.iter().filter(is_last)))
+}
+
 /// The fault of a brick that lacks images.
 pub(crate) fn brick_fault(volume: &VolumeState, set: SetId, member: &MemberMap) -> Option<Fault> {
     let names = name_some(&missing(volume, set, member))?;

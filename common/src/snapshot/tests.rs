@@ -91,6 +91,17 @@ fn no_command_drops_the_last_copy_before_cluster_version_8() {
 }
 
 #[test]
+fn the_last_holder_of_an_image_can_be_reset_only_after_it_has_failed() {
+    let mut cluster = Cluster::new(2);
+    cluster.take("s", None, 0);
+    let (volume, brick) = (cluster.volume().map.id, cluster.volume().map.sets[0].members[1].brick);
+    let reset = Command::RenewBrick(BrickAt { volume, brick, now_ms: 0 });
+    assert_eq!(cluster.run(reset.clone()), Err(SnapshotRefusal::LastHolder("snapshot 's'".into()).into()));
+    std::sync::Arc::make_mut(cluster.0.volumes.get_mut("v").unwrap()).map.sets[0].in_sync.retain(|it| *it != brick);
+    cluster.run(reset).unwrap();
+}
+
+#[test]
 fn the_schedule_expires_by_count_and_only_its_own_unmounted_snapshots() {
     let mut cluster = Cluster::new(1);
     cluster.act(SnapshotAction::Schedule(Schedule { hourly: 2, daily: 0, copy: false })).unwrap();

@@ -116,6 +116,8 @@ pub enum SnapshotRefusal {
     LastCopy(String, String),
     #[error("the new brick does not have the snapshots of the old one yet")]
     AwaitsImages,
+    #[error("the brick has the only working image of {0}: wait until the volume is healthy, or use 'snapshot delete'")]
+    LastHolder(String),
     #[error(
         "the removed brick {1} still serves snapshots of volume '{0}': wait until they have expired, or give up its images with 'brickctl snapshot drop-brick {0} {1}'"
     )]
@@ -315,8 +317,12 @@ pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Comma
         Command::ChangeSet(it) if healing::delays_join(old, (it.set.volume, it.set.set), &it.change, it.now_ms) => {
             return Err(SnapshotRefusal::AwaitsImages);
         }
+        Command::RenewBrick(at) if heals_images => {
+            let last = old.volume_by_id(at.volume).and_then(|volume| healing::held_only_by(volume, at.brick));
+            last.map_or(Ok(true), |names| Err(SnapshotRefusal::LastHolder(names)))?
+        }
         // Snapshots must not prevent a repair.
-        Command::ChangeSet(_) | Command::ReplaceBrick(_) | Command::RenewBrick(_) if heals_images => true,
+        Command::ChangeSet(_) | Command::ReplaceBrick(_) if heals_images => true,
         Command::ChangeSet(it) => !matches!(it.change, SetChange::ResetSet { .. } | SetChange::RenewBrick { .. }),
         other => matches!(other, Command::NodeLost(_) | Command::Snapshot { .. }),
     };
