@@ -10,6 +10,7 @@ mod crew;
 mod damaged_images;
 mod differing_replicas;
 mod difficult_files;
+mod failed_heals;
 mod file_handles;
 mod image_heals;
 mod inodes;

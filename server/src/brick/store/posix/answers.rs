@@ -107,13 +107,13 @@ impl WritableStore for PosixStore {
 
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
         self.expect_heal(key, content);
-        copies::take_over(self, key, content)
+        self.heal_step(|store| copies::take_over(store, key, content))
     }
 
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
         keys.chunks(1).try_for_each(|key| {
             self.expect_heal(&key[0], &[]);
-            copies::take_out(self, key)
+            self.heal_step(|store| copies::take_out(store, key))
         })
     }
 }

@@ -130,6 +130,17 @@ impl PosixStore {
         Ok(())
     }
 
+    /// Runs a step of a heal. One that fails, as on a full disk, can leave a directory in the limbo with its old handle, so the
+    /// next one repairs that first.
+    pub(super) fn heal_step(&mut self, step: impl FnOnce(&mut Self) -> Result<(), Errno>) -> Result<(), Errno> {
+        if self.has_failed_heal {
+            self.heal_limbo()?;
+        }
+        let result = step(self);
+        self.has_failed_heal = result.is_err();
+        result
+    }
+
     /// A crash may have kept a copy's way into the limbo from its handle.
     pub(super) fn heal_limbo(&mut self) -> Result<(), Errno> {
         for name in own_names(&self.limbo)? {

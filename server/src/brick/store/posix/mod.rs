@@ -137,6 +137,8 @@ pub struct PosixStore {
     pub damage: Vec<String>,
     /// What is found damaged is no news: the last effect of the log is done again, or a compare asks what is there.
     is_redoing: bool,
+    /// See `heal_step`.
+    has_failed_heal: bool,
     /// See `BrickCondition::repair_count`.
     repairs: u64,
     log: EffectLog,
@@ -248,6 +250,7 @@ impl PosixStore {
             speculation: speculation::Speculation::of(&root),
             damage: Vec::new(),
             is_redoing: false,
+            has_failed_heal: false,
             repairs: 0,
             tx_records: TxRecords::new(root.clone(), sub("pending")?, sub("commits")?, tmp.clone()),
             parked: sub("parked")?,
