@@ -130,9 +130,11 @@ impl Load<'_> {
     }
 }
 
-/// SQLite logs the number of an error that it does not report as a full disk.
+/// SQLite logs the number of an error that it does not report as a full disk. If it cannot create its journal, it tries to
+/// open that read-only, and logs only the resulting `ENOENT`.
 fn lacks_space(error: &anyhow::Error) -> bool {
-    ["disk is full", "(28)"].iter().any(|words| error.to_string().contains(words))
+    let lacks_journal = |line: &str| line.contains("(2) open(") && line.contains("db-journal)");
+    error.to_string().lines().any(|line| line.contains("disk is full") || line.contains("(28)") || lacks_journal(line))
 }
 
 /// Lists what the bricks keep of deleted files, which may explain a quota's usage.
