@@ -218,7 +218,7 @@ impl Disk {
 
 /// Opens a database, waiting a moment for who had it before: sled lets go of the lock only after its own
 /// threads have ended, and nothing tells when that is.
-pub(super) fn open_when_free(config: &sled::Config) -> sled::Result<sled::Db> {
+fn open_when_free(config: &sled::Config) -> sled::Result<sled::Db> {
     let give_up = Instant::now() + LOCK_PATIENCE;
     loop {
         match config.open() {

@@ -37,7 +37,6 @@ mod locate;
 mod majority;
 pub mod node;
 mod node_removal;
-mod old_store;
 pub mod peers;
 mod quotas;
 mod raft;

@@ -20,7 +20,6 @@ use crate::manager::ca_rotation::{self, staging::Staging};
 use crate::manager::care;
 use crate::manager::cluster_db::ClusterDb;
 use crate::manager::node::Node;
-use crate::manager::old_store::{self, OldStore};
 use crate::manager::peers::Peers;
 use crate::manager::peers::protocol::check_cluster;
 use crate::manager::raft::{ManagerThread, Opening, RaftMember, Timing, forget_cluster};
@@ -114,9 +113,8 @@ impl Settings {
 /// Opens the node of a state directory; the first time it makes a cluster of this one node.
 pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     reserve::prepare(dir)?;
-    let old = old_store::read(dir)?;
     let (restoring, json) = (Restoring::load(dir)?, dir.join(JSON_NAME));
-    let (db, opening) = match restoring.is_some() || old.is_some() {
+    let (db, opening) = match restoring.is_some() {
         true => (ClusterDb::open(&dir.join(DB_NAME))?, Opening::default()),
         false => open_store(dir)?,
     };
@@ -124,7 +122,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     if let Some(restoring) = &restoring {
         restoring.begin(dir, &db, &records)?;
     }
-    let own = own_or_new(&records, old.as_ref())?;
+    let own = own_or_new(&records)?;
     let (own, identity) = open_identity(dir, &db, &records, own, settings.certificate_life)?;
     let audit = Arc::new(Audit::open(dir).context("cannot open the audit log")?);
     let credentials = Credentials::new(identity, Revocations::default());
@@ -137,14 +135,12 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
     };
     let given_name = settings.name.clone().unwrap_or_else(|| settings.default_name.clone());
     if own.is_founding {
-        let state =
-            restoring.as_ref().map(|restoring| &restoring.state).or(old.as_ref().map(|old| &old.state)).cloned();
+        let state = restoring.as_ref().map(|restoring| restoring.state.clone());
         let mut state = state.unwrap_or_else(|| first_state(own, &given_name, settings.protocol));
         state.lock_key = state.lock_key.or(super::care::missing_lock_key(&state));
         found(&thread, &member, own, state)?;
         records.set_own(Own { is_founding: false, ..own })?;
     }
-    old_store::put_aside(dir)?;
     if let Some(restoring) = restoring {
         restoring.end(dir, &records)?;
     }
@@ -193,17 +189,11 @@ fn choose_addresses(settings: &Settings, state: Option<&ClusterState>, node: Nod
 }
 
 /// Who this node is; new ids at its first start.
-fn own_or_new(records: &Records, old: Option<&OldStore>) -> anyhow::Result<Own> {
+fn own_or_new(records: &Records) -> anyhow::Result<Own> {
     if let Some(own) = records.own()? {
         return Ok(own);
     }
-    let own = match old {
-        Some(old) => Own { node: old.node, cluster: old.state.cluster, is_founding: true },
-        None => Own { node: NodeId(rand::random()), cluster: ClusterId(rand::random()), is_founding: true },
-    };
-    for pending in old.map(|old| old.pending.as_slice()).unwrap_or_default() {
-        records.put_pending(pending)?;
-    }
+    let own = Own { node: NodeId(rand::random()), cluster: ClusterId(rand::random()), is_founding: true };
     records.set_own(own)?;
     Ok(own)
 }

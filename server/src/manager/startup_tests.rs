@@ -1,7 +1,6 @@
 //! Starts, and starts after something was cut short.
 
 use super::*;
-use brickfs_common::cluster::command::apply;
 use std::fs;
 
 fn settings(name: Option<&str>) -> Settings {
@@ -48,27 +47,6 @@ fn a_lost_store_is_not_taken_for_a_new_cluster() {
     fs::write(dir.path().join(JSON_NAME), "damaged too").unwrap();
     let error = open(dir.path(), &settings(None)).err().unwrap().to_string();
     assert!(error.contains("cluster.json"), "{error}");
-}
-
-#[test]
-fn the_state_of_a_release_without_raft_becomes_the_first_one() {
-    let dir = tempfile::tempdir().unwrap();
-    let (node, cluster) = (NodeId([1; 16]), ClusterId([2; 16]));
-    let state = ClusterState::of_one_node(cluster, node, "old");
-    let state = apply(&state, &Command::RenameNode { node, name: "older".to_owned() }).unwrap();
-    {
-        let db = sled::Config::new().path(dir.path().join("cluster.sled")).flush_every_ms(None).open().unwrap();
-        db.insert(b"node", &node.0).unwrap();
-        db.insert(b"state", serde_json::to_vec(&state).unwrap()).unwrap();
-        db.flush().unwrap();
-    }
-    let opened = open(dir.path(), &settings(None)).unwrap();
-    assert_eq!((opened.node.id, opened.cluster, own_name(&opened).as_str()), (node, cluster, "older"));
-    opened.stop();
-    assert!(!dir.path().join("cluster.sled").exists());
-    let opened = open(dir.path(), &settings(None)).unwrap();
-    assert_eq!(own_name(&opened), "older");
-    opened.stop();
 }
 
 #[test]
