@@ -13,7 +13,7 @@ use crate::security::identity::{Identity, NewKey};
 use crate::security::revocation::Revocations;
 use crate::security::role::Serial;
 use crate::security::tls::{ClientTls, Credentials};
-use crate::volume::ConnectError;
+use crate::types::ConnectError;
 use anyhow::{Context as _, bail};
 use brickfs_proto::v1::RenewRequest;
 use brickfs_proto::v1::cluster_client::ClusterClient;

@@ -2,7 +2,7 @@
 //!
 //! The home's answer ends the search, whatever the other sets do. The object is missing only if every set says so.
 
-use crate::stripes::task;
+use crate::task;
 use crate::volume::{Caller, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::{self, Located};

@@ -1,26 +1,41 @@
-//! Access to a BrickFS volume without a mount: placement of names, one session with a node, retries that
-//! run once, the write-behind queues. The mount (`client-fuse`) is a thin adapter over it.
+//! Access to a BrickFS volume without a mount: placement, sessions, retries that run once, and the write-behind queues.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | `volume` | the public interface |
+//! | `stripes` | splits the operations on striped files |
+//! | `router` | owns the sessions, and gives each call to the right one |
+//! | `event_loop` | runs a session's tasks on whichever thread waits for it |
+//! | `reconnect` | those tasks: reads replies, and replaces a lost stream |
+//! | `grpc`, `connection` | the connection to a node, and its interface |
+//! | `session` | the state of the session with one node |
+//! | `routing`, `calls` | what all sessions know together, and the tables of one |
+//!
+//! Each uses only those below it.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
 
 pub mod away;
-mod driving;
+mod calls;
+mod clock;
+#[doc(hidden)]
+pub mod connection;
+mod event_loop;
+mod grpc;
 pub mod inode_search;
-mod links;
-mod lock_use;
-mod locks;
-mod numbers;
-mod opens;
-mod outgoing;
-mod pending;
-mod placing;
+#[doc(hidden)]
+pub mod mistakes;
+mod options;
 pub mod probe;
-mod retry;
+mod reconnect;
+mod router;
+mod routing;
 mod session;
-mod shared;
 pub mod signals;
 mod stripes;
-mod told;
+#[doc(hidden)]
+pub mod task;
+mod types;
 pub mod volume;
 pub mod write_behind;
 

@@ -1,21 +1,22 @@
 //! A volume as programs use it: operations go in, replies come back; where they go is decided here.
 
-use crate::away::Away;
-use crate::links::Links;
-pub use crate::pending::Done;
-use crate::pending::Limit;
-use crate::shared::{OnLocksLost, leases};
+use crate::calls::pending::Limit;
+use crate::clock;
+use crate::connection::Embedding;
+pub use crate::options::{ConnectOptions, Target};
+use crate::router::Router;
+use crate::session::{OnLocksLost, Peers as _, leases};
 use crate::stripes::Striper;
+pub use crate::types::{Caller, ConnectError, Done, Polled};
 use brickfs_common::activity::operations;
 use brickfs_common::cache::BACKUP_PATIENCE;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
-use brickfs_common::ids::{NodeId, SetId};
+use brickfs_common::ids::{ClientId, NodeId, SetId};
 use brickfs_common::leases::{FileVersion, Lease, LeaseEvent};
 use brickfs_common::replicate::position::Position;
 use brickfs_transport::round_trips::{Leg, RoundTrip};
-use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
@@ -33,106 +34,10 @@ fn traced(fop: &Fop, done: Done) -> Done {
     })
 }
 
-/// How a node is reached.
-#[derive(Clone)]
-pub enum Target {
-    /// By these Unix sockets of its `brickd`, tried in order.
-    Sockets(Vec<PathBuf>),
-    /// Over TLS, by what the nodes have told of it.
-    Beside,
-    /// Over TLS, from a machine that is no node, at the first of its addresses that answers.
-    Away(Away),
-}
-
-/// Where a volume is and how long to wait for it.
-#[derive(Clone)]
-pub struct ConnectOptions {
-    /// The node to ask.
-    pub target: Target,
-    /// The volume; empty for the only one that the node serves.
-    pub volume: String,
-    /// How long an operation waits for its set; `None` for ever.
-    pub timeout: Option<Duration>,
-    /// Look for the next message for a moment before sleeping, where nobody else wants the CPU.
-    pub poll: bool,
-}
-
-impl ConnectOptions {
-    /// Whether the node is reached over the network.
-    pub(crate) fn is_remote(&self) -> bool {
-        matches!(self.target, Target::Beside | Target::Away(_))
-    }
-}
-
-/// On whose behalf an operation runs, and who waits for it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Caller {
-    /// User.
-    pub uid: u32,
-    /// Group.
-    pub gid: u32,
-    /// The thread that waits: a fatal signal to it ends its waiting with EINTR. 0 if none does.
-    pub pid: u32,
-}
-
-impl Caller {
-    /// The same user and group, with nobody waiting.
-    pub fn unattended(self) -> Caller {
-        Caller { pid: 0, ..self }
-    }
-}
-
-/// How `Volume::poll` has ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Polled {
-    /// No operation waits, or another thread drives.
-    Quiet,
-    /// The caller has other work, and polls or drives again after it.
-    CalledAway,
-    /// It does not pay now: the caller drives.
-    GaveUp,
-}
-
-/// Why a volume could not be reached.
-#[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
-    /// No `brickd` answers.
-    #[error("no brickd answers at {}: {reason}", path.display())]
-    NoServer {
-        /// The socket.
-        path: PathBuf,
-        /// What happened.
-        reason: String,
-    },
-    /// No node answers at any of the addresses, each with its reason.
-    #[error("no node answers: {0}")]
-    NoAddress(String),
-    /// A node does not answer over the network.
-    #[error("node {node} does not answer: {reason}")]
-    NoNode {
-        /// The node.
-        node: NodeId,
-        /// What happened.
-        reason: String,
-    },
-    /// The node refused.
-    #[error("{0}")]
-    Refused(String),
-    /// The certificate of this client was revoked.
-    #[error("this client was removed from the cluster")]
-    Removed,
-    /// The node sent a map that is not understood.
-    #[error("cannot decode the volume map: {0}")]
-    BadMap(#[from] serde_json::Error),
-    /// This process could not start what it needs.
-    #[error("cannot start the session: {0}")]
-    Runtime(std::io::Error),
-}
-
 /// A connected volume. Clones share the sessions.
 #[derive(Clone)]
 pub struct Volume {
-    links: Arc<Links>,
+    links: Arc<Router>,
     /// Operations on a striped volume go through it.
     striper: Option<Arc<Striper>>,
     on_locks_lost: Arc<OnceLock<OnLocksLost>>,
@@ -141,7 +46,22 @@ pub struct Volume {
 impl Volume {
     /// Connects and greets; fails at once when no server answers or it refuses.
     pub fn connect(options: ConnectOptions) -> Result<Volume, ConnectError> {
-        let (timeout, links) = (options.timeout, Links::connect(options)?);
+        Router::connect(options).map(Volume::over)
+    }
+
+    /// Connects through a program that runs the sessions itself. `drive` and `poll` are then unnecessary, and `call` and
+    /// `shutdown` must not be used. The volume ends when the program drops its tasks.
+    #[doc(hidden)]
+    pub async fn connect_embedded(
+        options: ConnectOptions,
+        id: ClientId,
+        embedding: Arc<dyn Embedding>,
+    ) -> Result<Volume, ConnectError> {
+        Router::connect_embedded(options, id, embedding).await.map(Volume::over)
+    }
+
+    fn over(links: Arc<Router>) -> Volume {
+        let timeout = links.first().options.timeout;
         let striper = links.map().stripes.map(|stripes| Striper::new(links.clone(), stripes, timeout));
         let on_locks_lost = Arc::<OnceLock<OnLocksLost>>::default();
         let (weak_striper, callback) =
@@ -150,7 +70,7 @@ impl Volume {
             weak_striper.upgrade().iter().for_each(|striper| striper.lose_locks(objects));
             callback.get().iter().for_each(|callback| callback(objects));
         }));
-        Ok(Volume { links, striper, on_locks_lost })
+        Volume { links, striper, on_locks_lost }
     }
 
     /// The newest volume map.
@@ -169,18 +89,18 @@ impl Volume {
     }
 
     pub(crate) fn has_file_handles(&self) -> bool {
-        self.links.first().told.has_file_handles.load(Ordering::Relaxed)
+        self.links.first().view.has_file_handles.load(Ordering::Relaxed)
     }
 
     /// Whether a node stands in for the only voter: what is read may be old, and changes are refused with EROFS. Writes
     /// and attributes are not, for a program may have been told long ago that they are done: who takes more asks here first.
     pub fn is_read_without_lease(&self) -> bool {
-        self.links.first().told.stand_in().is_some()
+        self.links.first().view.stand_in().is_some()
     }
 
     /// How often an answer has shown that all copies of a set have lost power since its answer before.
     pub fn losses_count(&self) -> u64 {
-        self.links.first().told.losses_count()
+        self.links.first().view.losses_count()
     }
 
     /// Whether there is a session with the primary of each set. One that has broken is counted by `session` only when the
@@ -197,7 +117,7 @@ impl Volume {
     /// The session, if there is one with the node on this machine and this client's lease there is good for a while
     /// yet: until then what the brick has passed over it may be read without asking.
     pub fn session_with_lease(&self) -> Option<u64> {
-        self.links.first().session_with_lease(Instant::now()).map(|_| self.session())
+        self.links.first().session_with_lease(clock::now()).map(|_| self.session())
     }
 
     /// For how long a set keeps the locks and open files of a client that it does not hear.
@@ -305,7 +225,7 @@ impl Volume {
     ///
     /// The client's own changes do not recall its leases on the objects and directories that they name.
     pub fn use_leases(&self, on_event: impl Fn(LeaseEvent) + Send + Sync + 'static) {
-        self.links.first().told.leases.enable(Box::new(on_event));
+        self.links.first().view.leases.enable(Box::new(on_event));
     }
 
     /// The leases that came with a reply. They are available only inside its `done`.
@@ -351,12 +271,12 @@ impl Volume {
     /// Opens a file for reading without a request. The caller must have a usable lease on it, and hold the lock that its
     /// `on_event` takes. The server learns of the open when the lease ends.
     pub fn open_locally(&self, object: ObjectRef) {
-        self.links.first().told.leases.local_opens().open(object);
+        self.links.first().view.leases.local_opens().open(object);
     }
 
     /// Ends one `open_locally`. It submits a release if the server has learnt of the open.
     pub fn close_locally(&self, object: ObjectRef) {
-        let was_reported = self.links.first().told.leases.local_opens().close(&object.gfid);
+        let was_reported = self.links.first().view.leases.local_opens().close(&object.gfid);
         if was_reported {
             self.submit(Caller::default(), Fop::Release { object }, Box::new(drop));
         }

@@ -3,8 +3,8 @@
 
 use super::Striper;
 use super::file::File;
-use crate::pending::Limit;
-use crate::volume::Caller;
+use crate::calls::pending::Limit;
+use crate::types::Caller;
 use brickfs_common::attr::{Attr, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, Fop, FopReply, ObjectRef};
@@ -64,8 +64,8 @@ impl Striper {
     }
 
     /// As `Volume::prefetch`. It asks only one set, so whatever describes the head of a striped file is left out.
-    pub fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: crate::pending::Done) {
-        let told = self.links.first().told.clone();
+    pub fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: crate::types::Done) {
+        let view = self.links.first().view.clone();
         let without_heads = move |mut reply: FopReply| {
             if reply.attr.take_if(|attr| is_partial(attr)).is_some() {
                 reply.result = Err(Errno::EREMOTE);
@@ -75,7 +75,7 @@ impl Striper {
                     entry.attr.take_if(|attr| is_partial(attr));
                 }
             }
-            done(FopReply { loss: told.losses_count(), answered_by: None, ..reply });
+            done(FopReply { loss: view.losses_count(), answered_by: None, ..reply });
         };
         self.links.prefetch(set, caller, fop, Box::new(without_heads));
     }
@@ -140,7 +140,7 @@ impl File<'_> {
     /// a later fsync reports only the losses after this reply.
     pub(super) async fn set_attr(&self, set: SetAttr) -> FopReply {
         loop {
-            let losses = self.striper.links.first().told.losses_count();
+            let losses = self.striper.links.first().view.losses_count();
             let reply = self.set_attr_once(set).await;
             let has_cut_pieces =
                 set.size.is_some() && reply.result.is_ok() && self.striper.is_striped(&self.object.gfid);

@@ -2,8 +2,9 @@
 //! home runs it, or says that the file is striped: with EREMOTE for a change, and with the head's attributes otherwise.
 
 use super::{Striper, rollback};
-use crate::pending::Limit;
-use crate::volume::Caller;
+use crate::calls::pending::Limit;
+use crate::clock;
+use crate::types::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
 use brickfs_common::stripes::{
@@ -13,7 +14,6 @@ use bytes::{Bytes, BytesMut};
 use futures::future::{join_all, try_join_all};
 use std::future::Future;
 use std::ops::Range;
-use std::time::Instant;
 
 /// A file, and on whose behalf it is used.
 #[derive(Clone, Copy)]
@@ -221,12 +221,12 @@ impl File<'_> {
 
     /// Sends one change to a piece, after asking the home if the file is locked or may have to lose setuid.
     async fn call_fenced(&self, call: &Fop, mut kill_priv: bool) -> Result<FopReply, Errno> {
-        let (began, is_locked) = (Instant::now(), self.lock_losses.is_some());
-        while self.striper.timeout.is_none_or(|timeout| began.elapsed() < timeout) {
+        let (began, is_locked) = (clock::now(), self.lock_losses.is_some());
+        while self.striper.timeout.is_none_or(|timeout| clock::since(began) < timeout) {
             let mut limit = Limit::NONE;
             if is_locked {
                 // Before cluster version 7 there is no token, and only this time limit protects the next holder.
-                let until = Instant::now() + self.striper.links.first().lease() / 3;
+                let until = clock::now() + self.striper.links.first().lease() / 3;
                 let Answer::Written { offset: token, .. } = self.ask_home(kill_priv, FENCE_GET_TOKEN).await.result?
                 else {
                     return Err(Errno::EIO);
@@ -234,7 +234,7 @@ impl File<'_> {
                 if self.has_lost_locks() {
                     break;
                 }
-                if Instant::now() >= until {
+                if clock::now() >= until {
                     continue;
                 }
                 limit = Limit { resend_until: Some(until), fence: token, ..limit };

@@ -7,6 +7,7 @@
 //!   growing ──────────────▶ draining ─────────────────▶ rolling back ────────────────▶ refusing ─▶ growing
 //! ```
 
+use crate::clock;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use bytes::Bytes;
@@ -123,7 +124,7 @@ impl Growth {
                 _ if data.is_empty() || write.end() <= tail.size => return Ok(None),
                 Phase::Draining { errno, from } if offset >= from => return Err(errno),
                 Phase::RollingBack { errno, .. } => return Err(errno),
-                Phase::Refusing { errno, from, until } if was_queued && offset >= from && Instant::now() < until => {
+                Phase::Refusing { errno, from, until } if was_queued && offset >= from && clock::now() < until => {
                     return Err(errno);
                 }
                 Phase::Refusing { .. } => tail.phase = Phase::Growing,
@@ -181,7 +182,7 @@ impl Growth {
 
     /// The rollback is over. Queued writes from `refuse_from` on would leave a gap.
     pub fn end_rollback(&self, gfid: Gfid, errno: Errno, refuse_from: Option<u64>) {
-        let until = Instant::now() + REFUSE_FOR;
+        let until = clock::now() + REFUSE_FOR;
         self.enter(gfid, refuse_from.map_or(Phase::Growing, |from| Phase::Refusing { errno, from, until }));
     }
 

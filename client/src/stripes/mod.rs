@@ -8,18 +8,18 @@
 //! | `attrs` | combines the attributes of the pieces |
 //! | `growth` | answers the writes that extend a file in ascending order |
 //! | `rollback` | removes what lies beyond a failed write |
-//! | `task` | runs these futures on the threads that deliver replies |
 
 mod attrs;
 mod file;
 mod growth;
 mod order;
 mod rollback;
-pub(crate) mod task;
 
-use crate::links::Links;
-use crate::pending::Limit;
-use crate::volume::{Caller, Done};
+use crate::calls::pending::Limit;
+use crate::router::Router;
+use crate::session::Peers as _;
+use crate::task;
+use crate::types::{Caller, Done};
 use brickfs_common::attr::{self, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
@@ -39,7 +39,7 @@ const HINTS_MAX: usize = 1 << 16;
 
 /// See the file's head.
 pub(crate) struct Striper {
-    links: Arc<Links>,
+    links: Arc<Router>,
     stripes: Stripes,
     /// How long an operation waits for its sets; `None` for ever.
     timeout: Option<Duration>,
@@ -60,7 +60,7 @@ struct Files {
 }
 
 impl Striper {
-    pub fn new(links: Arc<Links>, stripes: Stripes, timeout: Option<Duration>) -> Arc<Striper> {
+    pub fn new(links: Arc<Router>, stripes: Stripes, timeout: Option<Duration>) -> Arc<Striper> {
         Arc::new(Striper {
             links,
             stripes,
@@ -228,9 +228,9 @@ impl Striper {
         limit: Limit,
     ) -> impl Future<Output = FopReply> + use<> {
         let (sender, reply) = oneshot::channel();
-        let told = self.links.first().told.clone();
+        let view = self.links.first().view.clone();
         let done = Box::new(move |reply: FopReply| {
-            sender.send(FopReply { loss: told.losses_count(), answered_by: None, ..reply }).ok();
+            sender.send(FopReply { loss: view.losses_count(), answered_by: None, ..reply }).ok();
         });
         match (set, limit) {
             (Some(set), _) => self.links.submit_to(set, caller, fop, done),

@@ -7,8 +7,9 @@
 use super::Striper;
 use super::file::File;
 use super::growth::{Failure, Write};
-use crate::pending::Limit;
-use crate::volume::Caller;
+use crate::calls::pending::Limit;
+use crate::clock;
+use crate::types::Caller;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
@@ -16,7 +17,7 @@ use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, P
 use futures::future::{join_all, try_join_all};
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long one attempt waits for a set. The program gets its error after the first attempt.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -30,14 +31,14 @@ const PLAIN: Stripes = Stripes { count: 0, block_bytes: FILE_BYTES_MAX };
 /// Rolls a failure back, and gives its writes their verdicts.
 pub async fn run(striper: Arc<Striper>, caller: Caller, object: ObjectRef, mut failure: Failure) {
     let file = File { striper: &striper, caller: caller.unattended(), object, lock_losses: None };
-    let (errno, began) = (failure.errno, Instant::now());
+    let (errno, began) = (failure.errno, clock::now());
     let patience = striper.timeout.map_or(PATIENCE, |timeout| timeout.min(PATIENCE));
     let gap = loop {
-        let attempted = Instant::now();
+        let attempted = clock::now();
         // A write that has timed out is so old that another client may have written the file again.
         match attempt(file, &failure, errno == Errno::EIO).await {
             Ok(gap) => break gap,
-            Err(Errno::EIO) if attempted.elapsed() >= patience && began.elapsed() < GIVE_UP_AFTER => {
+            Err(Errno::EIO) if clock::since(attempted) >= patience && clock::since(began) < GIVE_UP_AFTER => {
                 fail_beyond(&mut failure, 0);
                 striper.growth.retry_rollback(object.gfid, errno);
             }

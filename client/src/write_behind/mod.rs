@@ -28,13 +28,13 @@ mod queue;
 #[cfg(test)]
 mod tests;
 
-use crate::volume::Caller;
+use crate::types::Caller;
 use brickfs_common::attr::SetAttr;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{ObjectRef, WriteFlags};
 use bytes::Bytes;
 use queue::Queue;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Instant;
 
 /// Bytes, and writes, of one inode that may be queued or in flight while further ones are answered at once. Twice the fixed
@@ -192,7 +192,7 @@ pub struct Waiter<A> {
 
 /// The queues of all inodes that have writes queued or in flight, and errors not yet reported.
 pub struct WriteQueues<A> {
-    queues: HashMap<u64, Queue<A>>,
+    queues: BTreeMap<u64, Queue<A>>,
     /// By descriptor, with whether a close has shown it.
     errors: HashMap<u64, (Errno, bool)>,
     /// The inode whose queue was plugged last; no other one is.
@@ -203,7 +203,7 @@ pub struct WriteQueues<A> {
 
 impl<A> Default for WriteQueues<A> {
     fn default() -> Self {
-        WriteQueues { queues: HashMap::new(), errors: HashMap::new(), plugged: None, total_bytes: 0, next_number: 0 }
+        WriteQueues { queues: BTreeMap::new(), errors: HashMap::new(), plugged: None, total_bytes: 0, next_number: 0 }
     }
 }
 

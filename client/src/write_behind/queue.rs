@@ -2,7 +2,7 @@
 
 use super::changes::Changes;
 use super::{Action, Answered, Change, Piece, PieceId, Range, WINDOW_BYTES, WINDOW_WRITES, Waiter, Write};
-use crate::volume::Caller;
+use crate::types::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{ObjectRef, PIECE_BYTES, WriteFlags};
 use bytes::{Bytes, BytesMut};

@@ -8,7 +8,7 @@ const BRICK: &str = "server/src/brick/";
 /// Each of these folders may use only those before it.
 const LAYERS: [&str; 9] = ["records", "store", "jobs", "set", "volume", "lifecycle", "activity", "host", "session"];
 /// The files that translate between "send this again" and its code in the protocols.
-const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/src/brick/set/stop.rs", "client/src/retry.rs"];
+const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/src/brick/set/stop.rs", "client/src/calls/retry.rs"];
 
 /// The path and the code of each source file below a folder, without tests and comments.
 fn sources(folder: &str) -> anyhow::Result<Vec<(String, String)>> {

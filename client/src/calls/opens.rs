@@ -4,7 +4,7 @@
 
 use brickfs_common::fop::{Fop, FopReply, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 /// Calls that were given up and may still have opened something; above it the oldest ones are left to the
 /// next greeting, which tells the server what is open.
@@ -41,10 +41,10 @@ impl OpenEffect {
 /// The objects that are open, and calls given up that may have opened one.
 #[derive(Default)]
 pub struct Opens {
-    counts: HashMap<Gfid, (ObjectRef, u32)>,
+    counts: BTreeMap<Gfid, (ObjectRef, u32)>,
     abandoned: HashMap<u64, OpenEffect>,
     /// Files whose new home waits for the next session handshake, whether they are still open or not.
-    arrived: HashMap<Gfid, ObjectRef>,
+    arrived: BTreeMap<Gfid, ObjectRef>,
 }
 
 impl Opens {
@@ -106,7 +106,9 @@ impl Opens {
     /// Takes what is open of these sets, which another node is told of from now on. The calls that were given up are
     /// left to the next greeting.
     pub fn take_of(&mut self, is_of: impl Fn(SetId) -> bool) -> Vec<(ObjectRef, u32)> {
-        self.counts.extract_if(|_, (object, _)| is_of(object.home)).map(|(_, open)| open).collect()
+        let taken = self.counts.values().copied().filter(|(object, _)| is_of(object.home)).collect();
+        self.counts.retain(|_, (object, _)| !is_of(object.home));
+        taken
     }
 
     /// The home under which an open object is counted.
@@ -132,7 +134,7 @@ impl Opens {
     /// What a greeting announces. It tells the server of no call that was given up.
     pub fn announce(&mut self) -> Vec<(ObjectRef, u32)> {
         self.abandoned.clear();
-        let closed = self.arrived.drain().filter(|(gfid, _)| !self.counts.contains_key(gfid));
+        let closed = std::mem::take(&mut self.arrived).into_iter().filter(|(gfid, _)| !self.counts.contains_key(gfid));
         self.counts.values().copied().chain(closed.map(|(_, object)| (object, 0))).collect()
     }
 }

@@ -9,9 +9,9 @@
 //! Seen to hold: every call is answered once; no change runs twice and none is refused (R6; PROTOCOL 13); what is asked
 //! of an object runs in the order in which it was asked (32); a primary knows what is open before it runs anything (16).
 
-use super::{Client, Shared, Switch};
-use crate::placing::tests::{lead_by, map_of, node};
-use crate::placing::{choose_beside, choose_leads};
+use super::{Client, Session, Switch};
+use crate::routing::placement::tests::{lead_by, map_of, node};
+use crate::routing::placement::{choose_beside, choose_leads};
 use crate::volume::{Caller, ConnectOptions, Target};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -69,12 +69,12 @@ struct Answers(BTreeMap<u64, usize>);
 struct Sim {
     rng: Rng,
     client: Client,
-    sessions: Vec<Arc<Shared>>,
+    sessions: Vec<Arc<Session>>,
     is_connected: [bool; NODES],
     /// Greeted by the client, and not answered yet.
     greeting: [bool; NODES],
     maps: Vec<VolumeMap>,
-    told: usize,
+    view: usize,
     nodes: Vec<Node>,
     objects: BTreeMap<Vec<u8>, Object>,
     ran: BTreeSet<u64>,
@@ -90,11 +90,11 @@ fn node_id(place: usize) -> NodeId {
 
 impl Sim {
     fn new(seed: u64) -> Sim {
-        let client = Client { id: ClientId([1; 16]), told: Arc::default(), numbers: Arc::default() };
+        let client = Client { id: ClientId([1; 16]), view: Arc::default(), numbers: Arc::default() };
         let session = |place| {
             let target = Target::Sockets(Vec::new());
             let options = ConnectOptions { target, volume: String::new(), timeout: None, poll: false };
-            let shared = Arc::new(Shared::new(options, &client, place));
+            let shared = Arc::new(Session::new(options, &client, place));
             shared.expect(node_id(place));
             shared
         };
@@ -106,7 +106,7 @@ impl Sim {
             is_connected: [false; NODES],
             greeting: [false; NODES],
             maps: vec![map_of(&SETS)],
-            told: 0,
+            view: 0,
             nodes: (0..NODES).map(|_| Node::default()).collect(),
             objects: BTreeMap::new(),
             ran: BTreeSet::new(),
@@ -131,17 +131,17 @@ impl Sim {
 
     /// The client hears of a map.
     fn tell(&mut self, version: usize) {
-        self.told = version;
+        self.view = version;
         let map = &self.maps[version];
         let map_json = serde_json::to_vec(map).unwrap().into();
         let news =
             VolumeNews { applied: version as u64, map_json, nodes: Vec::new(), stands_in: false, arrivals: Vec::new() };
-        self.client.told.take_over(&news).unwrap();
+        self.client.view.take_over(&news).unwrap();
         let nodes: Vec<_> = (0..NODES).map(|place| Some(node_id(place))).collect();
-        let leads = choose_leads(map, &nodes, &self.client.told.leads()).into();
+        let leads = choose_leads(map, &nodes, &self.client.view.leads()).into();
         let beside = choose_beside(map, &nodes);
-        let all: Vec<&Shared> = self.sessions.iter().map(|shared| &**shared).collect();
-        Switch { leads, beside, stand_in: None }.make(&all, &self.client.told);
+        let all: Vec<&Session> = self.sessions.iter().map(|shared| &**shared).collect();
+        Switch { leads, beside, stand_in: None }.make(&all, &self.client.view);
     }
 
     /// A node hears of a map, of all before it in their order.
@@ -255,7 +255,7 @@ impl Sim {
                 open.lock().unwrap().entry(gfid).or_insert((object, 0)).1 += 1;
             }
         };
-        let session = &self.sessions[self.client.told.lead(SetId(set)).place];
+        let session = &self.sessions[self.client.view.lead(SetId(set)).place];
         assert!(session.submit_to(SetId(set), Caller::default(), fop, Box::new(done)).is_none());
         if is_change {
             // One row of numbers, and each call takes one.
@@ -271,7 +271,7 @@ impl Sim {
             self.is_connected[place] = shared.resume();
             return;
         }
-        self.is_connected[place] &= !shared.is_to_greet();
+        self.is_connected[place] &= !shared.needs_handshake();
         if self.is_connected[place] {
             return;
         }
@@ -327,7 +327,7 @@ impl Sim {
             }
             1 => self.hear(place, newest),
             2 => {
-                let version = self.told + self.rng.next(newest - self.told + 1);
+                let version = self.view + self.rng.next(newest - self.view + 1);
                 self.tell(version);
             }
             _ => {

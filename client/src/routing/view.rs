@@ -1,12 +1,12 @@
-//! What the nodes of a volume have told of it: its map, and where they are reached. One for all sessions of a client;
-//! each greeting tells it, and a node tells it again as soon as it changes. What is older than what is known is not taken
-//! over: a node may be behind the others.
+//! The client's view of a volume: its map, the nodes' addresses, and which session serves each set. Every handshake and
+//! every change brings news. Older news are ignored, because a node may be behind the others.
 
-use crate::lock_use::LockUse;
-use crate::placing::{Lead, choose_set};
+use super::leases::Leases;
+use crate::routing::lock_use::LockUse;
+use crate::routing::placement::{Lead, choose_set};
 use crate::security::tls::Credentials;
-use crate::shared::leases::Leases;
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef, VolumeNews};
 use brickfs_common::ids::Gfid;
 use brickfs_common::ids::{NodeId, SetId};
@@ -18,7 +18,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// See the file's head.
 #[derive(Default)]
-pub(crate) struct Told {
+pub(crate) struct VolumeView {
     /// Held for a few lines, and no other lock is taken while it is.
     known: RwLock<Known>,
     /// How many sessions have calls that wait for longer than they should: another node may know why.
@@ -63,8 +63,27 @@ pub(crate) struct Placed {
     pub generation: u64,
     pub epoch: u64,
     pub lead: Lead,
-    /// The place of the session that takes all reads instead, see `shared::stand_in`.
+    /// The place of the session that takes all reads instead, see `session::stand_in`.
     pub stand_in: Option<usize>,
+}
+
+impl Placed {
+    /// The place of the session that takes a call.
+    pub(crate) fn session_of(&self, fop: &Fop) -> usize {
+        self.stand_in.filter(|_| fop.only_reads()).unwrap_or(self.lead.place)
+    }
+
+    /// What a call is answered with that is not sent at all.
+    pub(crate) fn refusal_of(&self, fop: &Fop) -> Option<Errno> {
+        self.stand_in?;
+        match fop {
+            // See `Volume::is_read_without_lease`.
+            Fop::Write { .. } | Fop::SetAttr { .. } => None,
+            Fop::Lock { kind: Some(_), .. } | Fop::TestLock { .. } => Some(Errno::ENOLCK),
+            Fop::Open { writes: true, .. } => Some(Errno::EROFS),
+            other => other.is_mutation().then_some(Errno::EROFS),
+        }
+    }
 }
 
 impl Known {
@@ -84,7 +103,7 @@ fn is_behind(map: &VolumeMap, other: &VolumeMap) -> bool {
     map.sets.iter().zip(&other.sets).any(|(set, other)| set.epoch < other.epoch)
 }
 
-impl Told {
+impl VolumeView {
     /// Takes over news that are not older than what is known; answers whether they are.
     pub fn take_over(&self, news: &VolumeNews) -> Result<bool, serde_json::Error> {
         let map: VolumeMap = serde_json::from_slice(&news.map_json)?;
@@ -281,7 +300,7 @@ impl Told {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::placing::tests::map_of;
+    use crate::routing::placement::tests::map_of;
     use bytes::Bytes;
 
     const NODE: NodeId = NodeId([1; 16]);
@@ -299,20 +318,20 @@ mod tests {
 
     #[test]
     fn a_node_that_is_behind_takes_nothing_back() {
-        let told = Told::default();
-        assert!(told.map().is_none());
-        assert!(told.take_over(&news(7, "new:1")).unwrap());
-        assert!(!told.take_over(&news(6, "old:1")).unwrap());
-        assert_eq!(told.addresses(NODE), ["new:1"]);
-        assert!(told.take_over(&news(7, "same:1")).unwrap());
-        assert_eq!(told.addresses(NODE), ["same:1"], "two parts of one change");
-        assert_eq!(told.map().unwrap().name.clone(), "demo");
+        let view = VolumeView::default();
+        assert!(view.map().is_none());
+        assert!(view.take_over(&news(7, "new:1")).unwrap());
+        assert!(!view.take_over(&news(6, "old:1")).unwrap());
+        assert_eq!(view.addresses(NODE), ["new:1"]);
+        assert!(view.take_over(&news(7, "same:1")).unwrap());
+        assert_eq!(view.addresses(NODE), ["same:1"], "two parts of one change");
+        assert_eq!(view.map().unwrap().name.clone(), "demo");
         let mut next = map_of(&[&[1]]);
         next.sets[0].epoch += 1;
         let map_json = Bytes::from(serde_json::to_vec(&next).unwrap());
-        assert!(told.take_over(&VolumeNews { map_json, ..news(7, "same:1") }).unwrap());
-        assert!(!told.take_over(&news(8, "old:1")).unwrap(), "an older epoch, whatever the number");
-        assert!(told.take_over(&VolumeNews { map_json: Bytes::from_static(b"{"), ..news(8, "x:1") }).is_err());
-        assert_eq!(told.addresses(NODE), ["same:1"]);
+        assert!(view.take_over(&VolumeNews { map_json, ..news(7, "same:1") }).unwrap());
+        assert!(!view.take_over(&news(8, "old:1")).unwrap(), "an older epoch, whatever the number");
+        assert!(view.take_over(&VolumeNews { map_json: Bytes::from_static(b"{"), ..news(8, "x:1") }).is_err());
+        assert_eq!(view.addresses(NODE), ["same:1"]);
     }
 }

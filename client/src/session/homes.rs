@@ -1,14 +1,14 @@
 //! Follows objects that a rebalance or a remove-brick has given another home.
 //!
 //! The client learns of a move from the reply to a call, or from the new home itself if it has the file open. Opens and
-//! locks then go to the session of the new home, as they do after a failover (`moves`). Calls that change the object stay
+//! locks then go to the session of the new home, as they do after a failover (`failover`). Calls that change the object stay
 //! where they were sent: the old home either has their result or sends them on, so none of them runs twice.
 
-use super::moves::greet_anew;
-use super::{Shared, State, answer_all};
-use crate::opens::OpenEffect;
-use crate::pending::PendingCall;
-use crate::told::Told;
+use super::failover::restart_sessions;
+use super::state::{Session, State, answer_all};
+use crate::calls::opens::OpenEffect;
+use crate::calls::pending::PendingCall;
+use crate::routing::view::VolumeView;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
@@ -20,14 +20,14 @@ const HOMES_MAX: usize = 1 << 18;
 
 /// Takes note of new homes in all sessions of a client. Locks come along only with `is_awaited`, or within one node.
 /// Otherwise the new home has stopped waiting for this client, and may have granted them to others.
-pub(crate) fn relocate(all: &[&Shared], told: &Told, objects: &[ObjectRef], is_awaited: bool) {
+pub(crate) fn relocate(all: &[&Session], view: &VolumeView, objects: &[ObjectRef], is_awaited: bool) {
     let mut states: Vec<MutexGuard<'_, State>> = all.iter().map(|shared| shared.lock()).collect();
     let (mut concerned, mut given_up) = (BTreeSet::new(), Vec::new());
-    for object in objects.iter().filter(|object| told.place(object.home).epoch != 0) {
-        if told.set_home(*object) > HOMES_MAX {
-            told.keep_homes(|gfid| *gfid == object.gfid || states.iter().any(|state| state.opens.is_open(gfid)));
+    for object in objects.iter().filter(|object| view.place(object.home).epoch != 0) {
+        if view.set_home(*object) > HOMES_MAX {
+            view.keep_homes(|gfid| *gfid == object.gfid || states.iter().any(|state| state.opens.is_open(gfid)));
         }
-        let to = told.lead(object.home).place;
+        let to = view.lead(object.home).place;
         for from in 0..states.len() {
             let is_in_place = from == to && states[from].opens.home_of(&object.gfid) == Some(object.home);
             if !is_in_place && states[from].opens.is_open(&object.gfid) {
@@ -44,7 +44,7 @@ pub(crate) fn relocate(all: &[&Shared], told: &Told, objects: &[ObjectRef], is_a
         // The reply that opened the file at its old home may still be on its way. It must not be believed.
         concerned.extend((0..states.len()).filter(|place| states[*place].pending.may_open()));
     }
-    greet_anew(all, states, concerned);
+    restart_sessions(all, states, concerned);
     answer_all(given_up, Errno::EIO);
 }
 
@@ -76,19 +76,19 @@ fn carry_over(
 }
 
 /// A reply has named new homes for the objects of its call. The call names them so from now on.
-pub(super) fn follow_objects(shared: &Shared, reply: &FopReply) {
+pub(super) fn follow_objects(shared: &Session, reply: &FopReply) {
     let moved: Vec<ObjectRef> = {
         let mut state = shared.lock();
-        let is_to_greet = state.is_to_greet;
-        let Some(pending) = state.pending.get_mut(reply.request).filter(|_| !is_to_greet) else { return };
+        let needs_handshake = state.needs_handshake;
+        let Some(pending) = state.pending.get_mut(reply.request).filter(|_| !needs_handshake) else { return };
         let gfids = [&pending.call.gfid, &pending.call.gfid2].map(|gfid| Gfid::from_slice(gfid));
         let moved = |(gfid, home): (Option<Gfid>, Option<SetId>)| Some(ObjectRef { gfid: gfid?, home: home? });
         gfids.into_iter().zip(reply.homes).filter_map(moved).collect()
     };
-    shared.siblings().iter().for_each(|siblings| siblings.relocate(&moved, false));
+    shared.peers().iter().for_each(|peers| peers.relocate(&moved, false));
     let mut state = shared.lock();
     // Otherwise the call is sent here again as it was, and answered in the same way.
-    let is_sent_on = !state.is_to_greet && reply.go_to.is_some_and(|set| shared.told.place(set).epoch != 0);
+    let is_sent_on = !state.needs_handshake && reply.go_to.is_some_and(|set| shared.view.place(set).epoch != 0);
     if let Some(pending) = state.pending.get_mut(reply.request).filter(|_| is_sent_on) {
         reply.homes[0].into_iter().for_each(|home| pending.set_home(home));
         reply.homes[1].into_iter().for_each(|home| pending.call.home2 = home.0.into());
@@ -96,7 +96,7 @@ pub(super) fn follow_objects(shared: &Shared, reply: &FopReply) {
 }
 
 /// A call has been answered. If it opened a file, later calls have to find the session that counts the open.
-pub(super) fn note_opened(shared: &Shared, pending: &PendingCall, reply: &FopReply) {
+pub(super) fn note_opened(shared: &Session, pending: &PendingCall, reply: &FopReply) {
     let Some(attr) = reply.attr.as_ref().filter(|_| reply.result.is_ok()) else { return };
     let object = ObjectRef { gfid: attr.gfid, home: attr.home };
     let counted_at = match pending.open_effect {
@@ -105,7 +105,7 @@ pub(super) fn note_opened(shared: &Shared, pending: &PendingCall, reply: &FopRep
         OpenEffect::MayOpen if reply.opened => attr.home,
         OpenEffect::MayOpen | OpenEffect::None | OpenEffect::Releases(_) => return,
     };
-    let placed = shared.told.place(object.home);
+    let placed = shared.view.place(object.home);
     // The first generation has no moves.
     if placed.generation <= 1 || placed.stand_in.is_some() {
         return;
@@ -113,7 +113,7 @@ pub(super) fn note_opened(shared: &Shared, pending: &PendingCall, reply: &FopRep
     // A result that was kept at the old home has counted the open there.
     let is_astray = counted_at != object.home || placed.lead.place != shared.place;
     let is_redirected = pending.hops > 0 && matches!(pending.open_effect, OpenEffect::Opens(_));
-    if is_astray || shared.told.home(&object.gfid).map_or(is_redirected, |home| home != object.home) {
-        shared.siblings().iter().for_each(|siblings| siblings.relocate(&[object], false));
+    if is_astray || shared.view.home(&object.gfid).map_or(is_redirected, |home| home != object.home) {
+        shared.peers().iter().for_each(|peers| peers.relocate(&[object], false));
     }
 }

@@ -1,31 +1,26 @@
-//! What happens to a client's sessions when sets get other primaries (PROTOCOL 16, R6).
+//! Moves a client's calls, opens and locks to another session when a set gets a new primary (PROTOCOL 16, R6).
 //!
 //! ```text
-//!  news ─▶ leads change ─▶ calls without answers, what is open, what is locked: to the session of the new primary
-//!                          both sessions end ─▶ each node is greeted anew: what is open and locked of its sets
-//!                                            ─▶ all that waits is sent again, under its old numbers, in their order
+//!  news ─▶ unanswered calls, opens and locks move to the new primary's session ─▶ both sessions end
+//!       ─▶ new handshakes announce the opens and locks ─▶ the calls are resent in order, under their old numbers
 //! ```
 //!
-//! All of it happens while all sessions are locked, in the order of their places; nobody else locks two. So a call is at
-//! one session at any time, no session's lowest number passes one that waits at another, and nothing is numbered for a
-//! set's new primary before the calls that were there already. From then until it is greeted a session sends nothing
-//! and believes no answer: those of the old primary that come late belong to calls that are sent again, and what has
-//! run there is in the set's effect log, so that it is answered from its result. The old primary's session is greeted
-//! as well: a node that goes on is to know that nothing of that set is open there. Locks come along only while the
-//! lease at the old primary is known to last.
+//! The move holds the locks of all sessions, in the order of their places. So a call is always in one session, no session's
+//! lowest unanswered number passes a call that waits in another, and no new call overtakes the moved ones. Until its
+//! handshake a session sends nothing and ignores replies: a call that ran at the old primary is in the effect log, and its
+//! resend gets the stored result. The old primary's handshake tells it that nothing of the set is open there. Locks move
+//! only while the lease at the old primary is known to last.
 
-use super::wheel::Wheel;
-use super::{Shared, State};
-use crate::locks::HeldFile;
-use crate::pending::PendingCall;
-use crate::placing::Lead;
-use crate::told::Told;
+use super::state::{Session, State};
+use crate::calls::locks::HeldFile;
+use crate::calls::pending::PendingCall;
+use crate::clock;
+use crate::routing::placement::Lead;
+use crate::routing::view::VolumeView;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::SetId;
-use futures::future::AbortHandle;
 use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard};
-use std::time::Instant;
 
 /// What a client has at the primary of a set.
 #[derive(Default)]
@@ -49,10 +44,10 @@ pub(crate) struct Switch {
 
 impl Switch {
     /// Makes it so for all sessions of a client, in the order of their places.
-    pub fn make(self, all: &[&Shared], told: &Told) {
+    pub fn make(self, all: &[&Session], view: &VolumeView) {
         let mut states: Vec<MutexGuard<'_, State>> = all.iter().map(|shared| shared.lock()).collect();
-        let (before, stand_in_before) = (told.leads(), told.stand_in());
-        told.set_leads(self.leads.clone(), self.stand_in);
+        let (before, stand_in_before) = (view.leads(), view.stand_in());
+        view.set_leads(self.leads.clone(), self.stand_in);
         let mut concerned = sessions_of_changed(&before, &self.leads);
         states.iter_mut().zip(self.beside).for_each(|(state, beside)| state.pending.set_beside(beside));
         match self.stand_in {
@@ -67,13 +62,13 @@ impl Switch {
                 reads.into_iter().for_each(|call| states[place].add_call(call));
             }
         }
-        greet_anew(all, states, concerned);
+        restart_sessions(all, states, concerned);
     }
 }
 
 /// Ends these sessions, so that their nodes are told again what is open and locked.
-pub(super) fn greet_anew(all: &[&Shared], mut states: Vec<MutexGuard<'_, State>>, concerned: BTreeSet<usize>) {
-    let to_end: Vec<_> = concerned.into_iter().map(|place| (place, states[place].end_to_greet())).collect();
+pub(super) fn restart_sessions(all: &[&Session], mut states: Vec<MutexGuard<'_, State>>, concerned: BTreeSet<usize>) {
+    let to_end: Vec<_> = concerned.into_iter().map(|place| (place, states[place].end_for_handshake())).collect();
     drop(states);
     for (place, serving) in to_end {
         // Ending the stream makes the thread that drives the session start a new handshake.
@@ -81,7 +76,7 @@ pub(super) fn greet_anew(all: &[&Shared], mut states: Vec<MutexGuard<'_, State>>
             serving.abort();
         }
         all[place].wake_stream();
-        all[place].wheel_left.notify_one();
+        all[place].loop_handed_over.notify_one();
         all[place].quiet.notify_one(); // it may wait for nothing any more
     }
 }
@@ -134,35 +129,10 @@ impl State {
         }
         let mut locks = self.locks.take_of(&is_moved);
         let mut expired: Vec<_> = self.expired.extract_if(.., |object| is_moved(object.home)).collect();
-        if !self.lease.is_zero() && self.confirmed.is_some_and(|at| at.elapsed() > self.lease) {
+        if !self.lease.is_zero() && self.confirmed.is_some_and(|at| clock::since(at) > self.lease) {
             // That node may have given them to others, and the next one cannot know.
             expired.extend(locks.drain(..).map(|(object, ..)| object));
         }
         Moved { calls, opens: self.opens.take_of(&is_moved), locks, expired }
-    }
-
-    pub(super) fn add_call(&mut self, pending: PendingCall) {
-        if let Some(call) = &pending.lock {
-            self.locks.comes(call);
-        }
-        self.pending.insert(pending);
-    }
-
-    /// Ends the session; the node is to be greeted anew. Answers what is to be stopped.
-    pub(super) fn end_to_greet(&mut self) -> Option<AbortHandle> {
-        self.is_to_greet = true;
-        self.close("reconnecting to the node: a set has a new primary".to_owned());
-        if self.wheel == Wheel::Free {
-            self.wheel = Wheel::Left;
-        }
-        self.serving.take()
-    }
-
-    /// There is no session, and why.
-    pub(super) fn close(&mut self, trouble: String) {
-        self.outgoing.close();
-        (self.borrowed, self.rings) = (None, None);
-        self.trouble = trouble;
-        self.lost_since.get_or_insert_with(Instant::now);
     }
 }

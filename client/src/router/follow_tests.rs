@@ -1,14 +1,14 @@
 //! A client with real sessions with two nodes that only say what they have heard: set 0 moves from one to the other.
 
-use super::{Client, Link, Links};
-use crate::placing::tests::{lead_by, map_of, node};
+use super::{Client, Link, Router};
+use crate::routing::placement::tests::{lead_by, map_of, node};
 use crate::security::accept::{Limits, incoming};
 use crate::security::authority::{Authority, Grant};
 use crate::security::identity::{Identity, NewKey};
 use crate::security::revocation::Revocations;
 use crate::security::role::{Holder, Role, Serial};
 use crate::security::tls::{Credentials, ServerTls};
-use crate::shared::Shared;
+use crate::session::Session;
 use crate::volume::{Caller, ConnectOptions, Target};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, Hello, ObjectRef, PROTOCOL_VERSION, VolumeNews, Welcome};
@@ -155,7 +155,7 @@ struct Rig {
     map: VolumeMap,
     applied: u64,
     addresses: Vec<(NodeId, Vec<String>)>,
-    links: Arc<Links>,
+    links: Arc<Router>,
     _servers: Runtime,
     _dir: tempfile::TempDir,
 }
@@ -203,12 +203,12 @@ impl Rig {
         let socket = dir.path().join("socket");
         serve_socket(&servers, &socket, nodes[0].clone());
         serve_tls(&servers, listener, &credentials(&authority, Role::Peer, 2), nodes[1].clone());
-        let client = Client { id: ClientId([1; 16]), told: Arc::default(), numbers: Arc::default() };
-        client.told.set_credentials(credentials(&authority, Role::Client, 9));
+        let client = Client { id: ClientId([1; 16]), view: Arc::default(), numbers: Arc::default() };
+        client.view.set_credentials(credentials(&authority, Role::Client, 9));
         let target = Target::Sockets(vec![socket]);
         let options = ConnectOptions { target, volume: "demo".into(), timeout: Some(LIMIT), poll: false };
-        let first = Link::connect(Shared::new(options.clone(), &client, 0)).unwrap();
-        let links = Links::over(first, options, client).unwrap();
+        let first = Link::connect(Session::new(options.clone(), &client, 0)).unwrap();
+        let links = Router::over(first, options, client, None).unwrap();
         Rig { nodes, map, applied: 1, addresses, links, _servers: servers, _dir: dir }
     }
 
@@ -227,7 +227,7 @@ impl Drop for Rig {
 }
 
 /// Asks and waits, as a thread that serves a kernel does.
-fn call(links: &Arc<Links>, fop: Fop) -> FopReply {
+fn call(links: &Arc<Router>, fop: Fop) -> FopReply {
     let (sender, replies) = std_mpsc::channel();
     links.submit(Caller::default(), fop, Box::new(move |reply| drop(sender.send(reply))));
     links.drive();

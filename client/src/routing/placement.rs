@@ -1,6 +1,5 @@
-//! Where an operation goes: to which set, and by which session, that with the node of the set's primary. No I/O.
-//!
-//! Sessions are named by their places among all of a client, see `links`.
+//! Chooses the set for an operation, and the session with that set's primary. Sessions are named by their *place*, which is
+//! their index in the `Router`.
 
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::fop::{Fop, ObjectRef};

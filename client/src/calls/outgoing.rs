@@ -16,7 +16,7 @@
 //! The window has two parts. `PathWindow` measures what the network holds, so that throughput does not depend on the
 //! round-trip time. The fixed part waits in queues in front of small calls, and only that part shrinks for them.
 //!
-//! Who adds a call does not wake the stream where nobody drives the session (`driving`): a wake-up from
+//! Who adds a call does not wake the stream where nobody drives the session (`event_loop`): a wake-up from
 //! outside the runtime is a system call there, and one more that takes it in. The driver wakes it from
 //! within.
 

@@ -1,9 +1,10 @@
 //! Calls that wait for their answers: numbers, resending order, deadlines, who waits. No I/O.
 
-use crate::locks::LockCall;
-use crate::numbers::Row;
-use crate::opens::OpenEffect;
-use brickfs_common::fop::{FopReply, ObjectRef};
+use crate::calls::locks::LockCall;
+use crate::calls::numbers::Row;
+use crate::calls::opens::OpenEffect;
+use crate::types::Done;
+use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use brickfs_common::ids::SetId;
 use brickfs_common::leases::FileVersion;
@@ -11,9 +12,6 @@ use brickfs_proto::convert::fops::ClientMessage;
 use brickfs_proto::v1::{self, Op};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
-
-/// Called once with the reply, on the thread that drives the session; must not block.
-pub type Done = Box<dyn FnOnce(FopReply) + Send>;
 
 /// The limits of one call, beside the volume's timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

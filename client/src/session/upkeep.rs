@@ -1,12 +1,14 @@
-//! What is looked after several times a second: calls that wait for long, threads with signals, the lease.
+//! The periodic work of a session: it fails calls that have timed out or whose threads are killed, and renews the lease.
 
-use super::{LOOKS_MAX, NewCall, PATIENCE, Shared, State, answer_all, leases, stand_in};
-use crate::pending::PendingCall;
-use crate::retry::retry_reply;
-use crate::signals;
-use crate::volume::Caller;
+use super::send::NewCall;
+use super::state::{PATIENCE, Session, State, answer_all};
+use super::{leases, stand_in};
+use crate::calls::pending::PendingCall;
+use crate::calls::retry::retry_reply;
+use crate::types::Caller;
+use crate::{clock, signals};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{FENCE_NO_LOCKS, Fop};
+use brickfs_common::fop::Fop;
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1::Call;
 use std::collections::BTreeMap;
@@ -14,14 +16,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Instant;
 
-impl State {
-    /// The `fence` of a renewal, which says whether the client has locks.
-    pub(super) fn renewal_fence(&self) -> u64 {
-        if self.has_told_locks { 0 } else { FENCE_NO_LOCKS }
-    }
-}
+/// Threads looked at in one tick: each costs two reads of /proc, some 50 us together.
+const LOOKS_MAX: usize = 512;
 
-impl Shared {
+impl Session {
     /// Looks after the calls that have waited long, keeps the lease, and lets the volume's user do the same.
     pub(crate) fn tick(self: &Arc<Self>, now: Instant) {
         self.expire(now);
@@ -30,8 +28,8 @@ impl Shared {
         self.send_later();
         self.note_trouble(now);
         stand_in::review_offer(self, now);
-        if let Some(siblings) = self.siblings().filter(|_| self.place == 0) {
-            siblings.look_at_locks(now);
+        if let Some(peers) = self.peers().filter(|_| self.place == 0) {
+            peers.look_at_locks(now);
         }
         leases::tick(self, now);
         self.renew(now);
@@ -41,14 +39,14 @@ impl Shared {
     }
 
     /// Where calls wait for long, their set may have got another primary: the other sessions are looked after more often,
-    /// for one of them will tell (`driving`).
+    /// for one of them will tell (`event_loop`).
     fn note_trouble(&self, now: Instant) {
         let mut state = self.lock();
         let is_long = |since: Instant| now.saturating_duration_since(since) > PATIENCE;
         let is_troubled = state.pending.waits_since().is_some_and(is_long);
         if is_troubled != state.is_troubled {
             state.is_troubled = is_troubled;
-            self.told.note_trouble(is_troubled);
+            self.view.note_trouble(is_troubled);
         }
     }
 
@@ -84,7 +82,7 @@ impl Shared {
             return;
         }
         let State { pending, later, .. } = &mut *state;
-        let late = pending.take_too_late(Instant::now(), |request| !are_put_off || later.contains(&request));
+        let late = pending.take_too_late(clock::now(), |request| !are_put_off || later.contains(&request));
         self.abandon(state, &late);
         answer_all(late, Errno::ETIMEDOUT);
     }
@@ -147,13 +145,13 @@ impl Shared {
         let mut state = self.lock();
         let is_old = |at: Instant| now.saturating_duration_since(at) > state.lease / 3;
         let is_due = state.last_sent.is_none_or(is_old) || state.confirmed.max(state.renewed).is_some_and(is_old);
-        let has_locks = self.told.lock_use.has_locks();
-        let has_news = has_locks != state.has_told_locks && self.told.leads().iter().any(|lead| !lead.is_alone);
+        let has_locks = self.view.lock_use.has_locks();
+        let has_news = has_locks != state.has_told_locks && self.view.leads().iter().any(|lead| !lead.is_alone);
         if (is_due || has_news) && state.outgoing.is_open() {
             (state.renewed, state.has_told_locks) = (Some(now), has_locks);
             // For the node, whether or not it leads any set.
             let (set, caller) = (SetId(0), Caller::default());
-            let new = NewCall { set, placed: self.told.place(set), caller, fop: Fop::Renew };
+            let new = NewCall { set, placed: self.view.place(set), caller, fop: Fop::Renew };
             self.send(state, new, Box::new(|_| ()));
         }
     }

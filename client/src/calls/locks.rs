@@ -5,12 +5,12 @@
 //! A call that was given up while it waited for a lock may have got it all the same. Its answer tells; then the server
 //! is told again what this owner holds, once no other of its calls is on the way.
 
-use crate::retry::is_retry;
+use crate::calls::retry::is_retry;
 use brickfs_common::fop::{Answer, Fop, FopReply, LOCKS_OF_CLIENT_MAX, ObjectRef, OwnedLock};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::lock_proofs::{FileProofs, LockProof};
 use brickfs_common::locks::{FileLocks, LockKind, LockRange};
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// A call that asks for a lock or gives one up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,13 +54,13 @@ impl LockCall {
 /// See the file's head.
 #[derive(Default)]
 pub struct HeldLocks {
-    files: HashMap<Gfid, HeldFile>,
+    files: BTreeMap<Gfid, HeldFile>,
     /// Calls on their way, by file and owner.
     asking: HashMap<Key, usize>,
     /// Those of them that unlock, or ask for a lock for reading. A greeting has to count on their being granted.
     weakening: Vec<LockCall>,
     /// Calls that were given up, until their answers come.
-    abandoned: HashMap<u64, LockCall>,
+    abandoned: BTreeMap<u64, LockCall>,
     /// Whom the server may have given more than is known here.
     in_doubt: HashSet<Key>,
 }
@@ -200,7 +200,8 @@ impl HeldLocks {
     pub fn take_of(&mut self, is_of: impl Fn(SetId) -> bool) -> Vec<HeldFile> {
         let given_up: Vec<_> = self.weakening.extract_if(.., |call| is_of(call.object.home)).collect();
         given_up.iter().for_each(|call| self.weaken(call));
-        self.files.extract_if(|_, (object, ..)| is_of(object.home)).map(|(_, file)| file).collect()
+        let taken: Vec<Gfid> = self.files.values().filter(|file| is_of(file.0.home)).map(|file| file.0.gfid).collect();
+        taken.iter().filter_map(|gfid| self.files.remove(gfid)).collect()
     }
 
     /// Takes the locks of a file that has got another home, as `take_of` does for a set.

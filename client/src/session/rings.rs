@@ -1,6 +1,7 @@
-//! A client's ends of the rings beside its session (`ring`). Only who has the wheel uses them.
+//! A client's ends of the rings beside its session (`ring`). Only the owner of the event loop uses them.
 
-use super::Shared;
+use super::Session;
+use crate::clock;
 use crate::ring::{Inlet, Outlet, Spoiled};
 use brickfs_proto::v1::{Call, Reply};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -61,7 +62,7 @@ impl Rings {
     }
 }
 
-impl Shared {
+impl Session {
     /// Those of the session, if it has any.
     pub(crate) fn rings(&self) -> Option<Arc<Rings>> {
         self.lock().rings.clone()
@@ -71,7 +72,7 @@ impl Shared {
     pub(crate) fn send_by_ring(&self, rings: &Rings) {
         while rings.lock().declined.is_none()
             && let Poll::Ready(Some(call)) =
-                self.next_call(|outgoing| Poll::Ready(outgoing.take(rings.session, Instant::now())))
+                self.next_call(|outgoing| Poll::Ready(outgoing.take(rings.session, clock::now())))
         {
             let mut ends = rings.lock();
             if !ends.calls.offer(&call) {
@@ -86,7 +87,7 @@ impl Shared {
         if let Some(call) = rings.as_ref().and_then(|rings| rings.lock().declined.take()) {
             return Poll::Ready(Some(call));
         }
-        while let Some(call) = ready!(self.next_call(|outgoing| outgoing.poll_next(session, Instant::now(), cx))) {
+        while let Some(call) = ready!(self.next_call(|outgoing| outgoing.poll_next(session, clock::now(), cx))) {
             if !rings.as_ref().is_some_and(|rings| rings.lock().calls.offer(&call)) {
                 return Poll::Ready(Some(call));
             }
@@ -98,9 +99,9 @@ impl Shared {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::driving::{drive, take_turn};
+    use crate::event_loop::{drive, take_turn};
     use crate::lent::{Borrowed, Lender};
-    use crate::shared::Client;
+    use crate::session::Client;
     use crate::volume::{Caller, ConnectOptions, Target};
     use brickfs_common::fop::{Fop, FopReply};
     use brickfs_common::ids::{ClientId, SetId};
@@ -109,8 +110,8 @@ mod tests {
     fn replies_are_accepted_in_the_ring_after_a_poll_and_until_the_thread_sleeps() {
         let options =
             ConnectOptions { target: Target::Sockets(Vec::new()), volume: String::new(), timeout: None, poll: true };
-        let client = Client { id: ClientId([1; 16]), told: Arc::default(), numbers: Arc::default() };
-        let (shared, (server, memory)) = (Arc::new(Shared::new(options, &client, 0)), Lender::lend(true).unwrap());
+        let client = Client { id: ClientId([1; 16]), view: Arc::default(), numbers: Arc::default() };
+        let (shared, (server, memory)) = (Arc::new(Session::new(options, &client, 0)), Lender::lend(true).unwrap());
         shared.lock().rings = Some(Arc::new(Rings::new(0, Borrowed::map(memory).unwrap().ring_ends().unwrap())));
         shared.submit_to(SetId(0), Caller::default(), Fop::StatFs, Box::new(drop::<FopReply>));
         let (mut replies, reply) = (server.ring_ends().unwrap().0, Reply::default());

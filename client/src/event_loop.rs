@@ -1,72 +1,59 @@
-//! Who runs the session. Its tasks live on a runtime that one thread at a time runs, and waking another
-//! thread costs more than most calls. So a thread that has submitted a call and would only wait takes the
-//! wheel: it writes the call to the socket and reads the answer itself, until no call waits. Whoever comes
-//! meanwhile submits and is free to do other things. Where calls wait for long, or ever new ones come, the
-//! session's thread takes over, so that a thread that serves a kernel is never away for long.
+//! Runs a session's tasks. They live on a runtime that one thread at a time runs, because waking another thread costs more
+//! than most calls. A thread that has submitted a call takes the event loop, sends the call and reads the reply itself, until
+//! no call waits. Other threads only submit meanwhile. After `DRIVE_MAX` the session's own thread takes over, so that a
+//! thread that serves the kernel is never away for long.
 //!
 //! ```text
-//!           submits, nobody drives             no call waits
-//!  Free -------------------------> Taken --------------------> Free
-//!                                    | DRIVE_MAX
-//!                                    v          session's thread
-//!                                  Left ------------------------> Taken
+//!            a call is submitted              no call waits
+//!  Nobody ───────────────────────▶ Thread ──────────────────▶ Nobody
+//!                                    │ DRIVE_MAX
+//!                                    ▼         the session's thread
+//!                               HandedOver ────────────────────────▶ Thread
 //! ```
-//! A lock that somebody else has may be waited for for ever. Once such a call has waited for a while it no longer keeps
-//! the wheel from becoming free: threads that submit other calls drive as ever, and hear of a grant as well; when nobody
-//! has for 2 ms, the session's thread watches, until it has served another call. A session that holds cache leases is
-//! watched in the same way, because other mounts wait for its answer to a recall.
 //!
-//! Who polls (`Links::poll`) has the wheel for one turn at a time, and leaves it free in between, though calls wait. Only
-//! then may replies come by a ring (`ring`); who is going to sleep on the session says so first.
+//! A wait for a lock may last for ever, so after a while it no longer keeps the loop owned. If no thread has run the loop for
+//! 2 ms then, the session's thread does, until it has served another call. The same holds while the session has cache leases,
+//! because other mounts wait for its answer to a recall. That thread also runs a free loop a few times a second, for ticks,
+//! news and the end of a connection.
 //!
-//! The session's thread also looks after a free wheel a few times a second, for what comes by itself: the
-//! ticks, news, the end of a connection.
+//! A thread that polls (`Router::poll`) owns the loop for one turn at a time. Only then may replies come by a ring.
 
-use crate::session::finish_from_ring;
-use crate::shared::Shared;
-use std::cell::Cell;
+use crate::reconnect::finish_from_ring;
+use crate::session::{Session, become_session_thread};
+use futures::future::BoxFuture;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
 /// A thread that submitted calls drives for this long at most.
 const DRIVE_MAX: Duration = Duration::from_millis(4);
-/// How often the session's thread looks after a free wheel.
+/// How often the session's thread looks after a free event loop.
 const LOOK_AFTER: Duration = Duration::from_millis(250);
 /// The same while calls of another session wait for long: this one may be told where they are to go.
 const LOOK_AFTER_NEWS: Duration = Duration::from_millis(50);
 
-thread_local! {
-    static IS_SESSION_THREAD: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether this thread looks after a session: what it submits to another one it does not drive.
-pub fn is_session_thread() -> bool {
-    IS_SESSION_THREAD.get()
-}
-
 /// Runs the session on this thread until no call waits, unless somebody does so already.
-pub fn drive(shared: &Arc<Shared>, runtime: &Runtime) {
-    if !shared.take_wheel() {
+pub fn drive(shared: &Arc<Session>, runtime: &Runtime) {
+    if !shared.take_loop() {
         return;
     }
-    let wheel = Wheel(shared);
+    let owned = Owned(shared);
     let quiet = async {
         go_by_stream(shared);
         tokio::time::timeout(DRIVE_MAX, until_quiet(shared)).await
     };
     if runtime.block_on(quiet).is_ok() {
-        std::mem::forget(wheel);
+        std::mem::forget(owned);
     }
 }
 
 /// Sends what is due, hands out the answers that are there, and waits for nothing: the caller comes again while calls are due,
 /// unless somebody else drives by then.
-pub fn take_turn(shared: &Arc<Shared>, runtime: &Runtime) {
-    if !shared.take_wheel() {
+pub fn take_turn(shared: &Arc<Session>, runtime: &Runtime) {
+    if !shared.take_loop() {
         return;
     }
-    let wheel = Wheel(shared);
+    let owned = Owned(shared);
     runtime.block_on(async {
         if go_by_rings(shared) {
             return;
@@ -76,21 +63,21 @@ pub fn take_turn(shared: &Arc<Shared>, runtime: &Runtime) {
         tokio::task::yield_now().await;
         tokio::task::yield_now().await;
     });
-    std::mem::forget(wheel);
-    shared.free_wheel();
+    std::mem::forget(owned);
+    shared.release_loop();
 }
 
 /// Sends and hands out what the rings carry. True: nothing is left for the stream.
-fn go_by_rings(shared: &Arc<Shared>) -> bool {
+fn go_by_rings(shared: &Arc<Session>) -> bool {
     let Some(rings) = shared.rings() else { return false };
     rings.set_looking(true);
     shared.send_by_ring(&rings);
     finish_from_ring(shared, &rings);
-    !rings.are_tasks_due(Instant::now()) && !shared.is_to_greet()
+    !rings.are_tasks_due(Instant::now()) && !shared.needs_handshake()
 }
 
 /// Replies are to wake this thread from now on.
-fn go_by_stream(shared: &Arc<Shared>) {
+fn go_by_stream(shared: &Arc<Session>) {
     if let Some(rings) = shared.rings() {
         rings.set_looking(false);
         finish_from_ring(shared, &rings);
@@ -98,20 +85,28 @@ fn go_by_stream(shared: &Arc<Shared>) {
     shared.wake_stream();
 }
 
-/// Left with calls waiting, also when what is called from the session panics.
-struct Wheel<'a>(&'a Shared);
+/// Hands the loop over when it is dropped, also if a callback panics.
+struct Owned<'a>(&'a Session);
 
-impl Drop for Wheel<'_> {
+impl Drop for Owned<'_> {
     fn drop(&mut self) {
-        self.0.leave_wheel();
+        self.0.hand_loop_over();
     }
 }
 
-/// The session's thread: runs until shutdown.
-pub fn look_after(shared: &Arc<Shared>, runtime: &Runtime) {
-    IS_SESSION_THREAD.set(true);
-    let patience = || if shared.told.expects_news() { LOOK_AFTER_NEWS } else { LOOK_AFTER };
-    while shared.wait_for_wheel(patience()) {
+/// The session's thread: runs its tasks until shutdown, and then drops them.
+pub fn run(shared: &Arc<Session>, runtime: &Runtime, tasks: [BoxFuture<'static, ()>; 3]) {
+    let tasks = tasks.map(|task| runtime.spawn(task));
+    look_after(shared, runtime);
+    tasks.iter().for_each(tokio::task::JoinHandle::abort);
+    // An aborted task is dropped when the runtime runs.
+    tasks.into_iter().for_each(|task| drop(runtime.block_on(task)));
+}
+
+fn look_after(shared: &Arc<Session>, runtime: &Runtime) {
+    become_session_thread();
+    let patience = || if shared.view.expects_news() { LOOK_AFTER_NEWS } else { LOOK_AFTER };
+    while shared.wait_for_loop(patience()) {
         runtime.block_on(async {
             go_by_stream(shared);
             // Lets the runtime look at its sockets and timers and run what is ready; some of it, such as a
@@ -125,8 +120,8 @@ pub fn look_after(shared: &Arc<Shared>, runtime: &Runtime) {
 }
 
 /// As `until_quiet`, for who may stay: until calls were served where locks are waited for, which may be for ever.
-async fn watch(shared: &Shared) {
-    while !shared.leave_wheel_when_quiet() {
+async fn watch(shared: &Session) {
+    while !shared.release_loop_if_quiet() {
         let changed = shared.quiet.notified();
         if !shared.expects_locks() {
             changed.await;
@@ -136,8 +131,8 @@ async fn watch(shared: &Shared) {
     }
 }
 
-async fn until_quiet(shared: &Shared) {
-    while !shared.leave_wheel_when_quiet() {
+async fn until_quiet(shared: &Session) {
+    while !shared.release_loop_if_quiet() {
         shared.quiet.notified().await;
     }
 }
@@ -145,7 +140,7 @@ async fn until_quiet(shared: &Shared) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shared::Client;
+    use crate::session::Client;
     use crate::volume::{Caller, ConnectOptions, Target};
     use brickfs_common::fop::{Fop, FopReply, ObjectRef};
     use brickfs_common::ids::{ClientId, Gfid, SetId};
@@ -155,15 +150,15 @@ mod tests {
     use std::task::{Context, Poll, Wake};
     use std::thread;
 
-    fn rig() -> (Arc<Shared>, Runtime) {
+    fn rig() -> (Arc<Session>, Runtime) {
         let options =
             ConnectOptions { target: Target::Sockets(Vec::new()), volume: String::new(), timeout: None, poll: false };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let client = Client { id: ClientId([1; 16]), told: Arc::default(), numbers: Arc::default() };
-        (Arc::new(Shared::new(options, &client, 0)), runtime)
+        let client = Client { id: ClientId([1; 16]), view: Arc::default(), numbers: Arc::default() };
+        (Arc::new(Session::new(options, &client, 0)), runtime)
     }
 
-    fn submit(shared: &Shared) -> mpsc::Receiver<FopReply> {
+    fn submit(shared: &Session) -> mpsc::Receiver<FopReply> {
         let (sender, replies) = mpsc::channel();
         let done = Box::new(move |reply| drop(sender.send(reply)));
         shared.submit_to(SetId(0), Caller::default(), Fop::StatFs, done);
@@ -177,21 +172,21 @@ mod tests {
     #[test]
     fn one_thread_drives_while_calls_wait_and_no_longer() {
         let (shared, _) = rig();
-        assert!(!shared.take_wheel(), "nothing waits");
+        assert!(!shared.take_loop(), "nothing waits");
         let first = submit(&shared);
-        assert!(shared.take_wheel());
-        assert!(!shared.take_wheel(), "somebody has it");
+        assert!(shared.take_loop());
+        assert!(!shared.take_loop(), "somebody has it");
         let second = submit(&shared);
         shared.finish(reply(1));
-        assert!(!shared.leave_wheel_when_quiet());
+        assert!(!shared.release_loop_if_quiet());
         shared.finish(reply(2));
-        assert!(shared.leave_wheel_when_quiet());
-        assert!(!shared.take_wheel());
+        assert!(shared.release_loop_if_quiet());
+        assert!(!shared.take_loop());
         assert!(first.try_recv().is_ok() && second.try_recv().is_ok());
     }
 
     /// A lock that somebody else has.
-    fn wait_for_lock(shared: &Shared) -> mpsc::Receiver<FopReply> {
+    fn wait_for_lock(shared: &Session) -> mpsc::Receiver<FopReply> {
         let (sender, replies) = mpsc::channel();
         let done = Box::new(move |reply| drop(sender.send(reply)));
         let object = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
@@ -206,20 +201,20 @@ mod tests {
         let (shared, runtime) = rig();
         let lock = wait_for_lock(&shared);
         drive(&shared, &runtime); // for a while, then leaves it to the session's thread
-        assert!(shared.wait_for_wheel(LOOK_AFTER));
-        assert!(!shared.leave_wheel_when_quiet(), "nobody else would hear of the grant");
+        assert!(shared.wait_for_loop(LOOK_AFTER));
+        assert!(!shared.release_loop_if_quiet(), "nobody else would hear of the grant");
         let call = submit(&shared);
-        assert!(!shared.leave_wheel_when_quiet());
+        assert!(!shared.release_loop_if_quiet());
         shared.finish(reply(2));
-        assert!(shared.leave_wheel_when_quiet(), "others make calls: they drive");
-        assert!(call.try_recv().is_ok() && !shared.take_wheel());
+        assert!(shared.release_loop_if_quiet(), "others make calls: they drive");
+        assert!(call.try_recv().is_ok() && !shared.take_loop());
         let _next = submit(&shared);
-        assert!(shared.take_wheel());
+        assert!(shared.take_loop());
         shared.finish(reply(3));
-        assert!(shared.leave_wheel_when_quiet());
-        assert!(shared.wait_for_wheel(LOOK_AFTER), "nobody makes any: the session's thread watches again");
+        assert!(shared.release_loop_if_quiet());
+        assert!(shared.wait_for_loop(LOOK_AFTER), "nobody makes any: the session's thread watches again");
         shared.finish(reply(1));
-        assert!(lock.try_recv().is_ok() && shared.leave_wheel_when_quiet());
+        assert!(lock.try_recv().is_ok() && shared.release_loop_if_quiet());
     }
 
     #[test]
@@ -251,7 +246,7 @@ mod tests {
     }
 
     /// Takes all calls as the stream of a session does; answers how often that was woken since the last time.
-    fn take_calls(shared: &Shared, session: u64, wakes: &Arc<Wakes>) -> u32 {
+    fn take_calls(shared: &Session, session: u64, wakes: &Arc<Wakes>) -> u32 {
         let waker = wakes.clone().into();
         let mut cx = Context::from_waker(&waker);
         while let Poll::Ready(Some(_)) = shared.poll_outgoing(session, &mut cx) {}
@@ -271,7 +266,7 @@ mod tests {
         assert_eq!(take_calls(&shared, session, &wakes), 1);
         let session_thread = {
             let shared = shared.clone();
-            thread::spawn(move || shared.wait_for_wheel(LOOK_AFTER))
+            thread::spawn(move || shared.wait_for_loop(LOOK_AFTER))
         };
         assert!(session_thread.join().unwrap(), "left with a call that waits");
         let _second = submit(&shared);
@@ -300,6 +295,6 @@ mod tests {
         replies.recv().unwrap();
         shared.shut_down();
         session.join().unwrap();
-        assert!(!shared.take_wheel());
+        assert!(!shared.take_loop());
     }
 }

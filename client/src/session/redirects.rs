@@ -1,31 +1,20 @@
-//! Calls that a set did not run: because another set is the one to run them, or because it could not ask another one.
+//! Resends the calls that a set did not run, because another set has to or because it could not reach one.
 
-use super::{PENDING_MAX, Shared, State};
-use crate::links::Links;
-use crate::pending::PendingCall;
-use crate::told::Placed;
-use crate::volume::Caller;
+use super::state::{PENDING_MAX, Session, State};
+use crate::calls::pending::PendingCall;
+use crate::clock;
+use crate::routing::view::Placed;
+use crate::types::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
-use std::sync::{Arc, Weak};
-use std::time::Instant;
+use std::sync::Arc;
 
-impl Shared {
-    /// Whom to give calls that belong to sets of other nodes.
-    pub(crate) fn set_siblings(&self, siblings: Weak<Links>) {
-        // The first ones stay: a session belongs to one volume.
-        self.siblings.set(siblings).ok();
-    }
-
-    pub(super) fn siblings(&self) -> Option<Arc<Links>> {
-        self.siblings.get().and_then(Weak::upgrade)
-    }
-
+impl Session {
     /// Sends a call that did not run here to the set that is to run it.
     pub(super) fn send_on(self: &Arc<Self>, pending: PendingCall, reply: FopReply) {
-        match (reply.go_to, self.siblings()) {
-            (Some(set), Some(siblings)) => siblings.adopt(pending, set),
+        match (reply.go_to, self.peers()) {
+            (Some(set), Some(peers)) => peers.adopt(pending, set),
             (Some(set), None) => {
                 if let Some(pending) = self.adopt(pending, set) {
                     (pending.done)(FopReply::failed(0, Errno::EIO)); // the volume is going away
@@ -37,8 +26,8 @@ impl Shared {
 
     /// Sends a call that nobody waits for to a set, wherever that is led from.
     pub(super) fn submit_anywhere(&self, set: SetId, fop: Fop) {
-        match self.siblings() {
-            Some(siblings) => siblings.submit_to(set, Caller::default(), fop, Box::new(|_| ())),
+        match self.peers() {
+            Some(peers) => peers.submit_to(set, Caller::default(), fop, Box::new(|_| ())),
             None => drop(self.submit_to(set, Caller::default(), fop, Box::new(|_| ()))),
         }
     }
@@ -47,7 +36,7 @@ impl Shared {
     /// not this session's.
     pub(crate) fn adopt(&self, mut pending: PendingCall, set: SetId) -> Option<PendingCall> {
         let mut state = self.lock();
-        let Placed { generation, epoch, lead, .. } = self.told.place(set);
+        let Placed { generation, epoch, lead, .. } = self.view.place(set);
         if lead.place != self.place {
             return Some(pending);
         }
@@ -61,9 +50,9 @@ impl Shared {
         (call.request, call.lowest_unanswered, call.set) = (request, lowest_unanswered, u32::from(set.0));
         (call.generation, call.epoch) = (generation, epoch);
         pending.hops += 1;
-        self.told.note_asked_again();
+        self.view.note_asked_again();
         state.outgoing.push(pending.call.clone());
-        state.last_sent = Some(Instant::now());
+        state.last_sent = Some(clock::now());
         state.pending.insert(pending);
         let waker = self.set_going(&mut state);
         drop(state);
@@ -79,11 +68,11 @@ impl Shared {
         if state.later.is_empty() || !state.outgoing.is_open() {
             return;
         }
-        self.told.note_asked_again();
+        self.view.note_asked_again();
         let State { later, pending, outgoing, .. } = &mut *state;
         for request in std::mem::take(later) {
             if let Some(PendingCall { call, .. }) = pending.get_mut(request) {
-                let Placed { generation, epoch, .. } = self.told.place(SetId(call.set as u16));
+                let Placed { generation, epoch, .. } = self.view.place(SetId(call.set as u16));
                 (call.generation, call.epoch) = (generation, epoch);
                 outgoing.push_again(call.clone());
             }

@@ -1,8 +1,8 @@
 //! Sets that move between two sessions, without connections: what is asked, announced and answered where.
 
-use super::{Client, Shared, Switch};
-use crate::placing::tests::{lead_by, map_of, node};
-use crate::placing::{choose_beside, choose_leads};
+use super::{Client, Session, Switch};
+use crate::routing::placement::tests::{lead_by, map_of, node};
+use crate::routing::placement::{choose_beside, choose_leads};
 use crate::volume::{Caller, ConnectOptions, Target};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -22,7 +22,7 @@ const OTHER: ObjectRef = ObjectRef { gfid: Gfid([8; 16]), home: SetId(1) };
 /// A client with sessions with nodes 1 and 2.
 struct Rig {
     client: Client,
-    sessions: Vec<Arc<Shared>>,
+    sessions: Vec<Arc<Session>>,
     map: VolumeMap,
     applied: u64,
 }
@@ -31,11 +31,11 @@ type Replies = mpsc::Receiver<FopReply>;
 
 impl Rig {
     fn new(sets: &[&[u8]]) -> Rig {
-        let client = Client { id: ClientId([1; 16]), told: Arc::default(), numbers: Arc::default() };
+        let client = Client { id: ClientId([1; 16]), view: Arc::default(), numbers: Arc::default() };
         let session = |place: usize| {
             let target = Target::Sockets(Vec::new());
             let options = ConnectOptions { target, volume: String::new(), timeout: None, poll: false };
-            let shared = Shared::new(options, &client, place);
+            let shared = Session::new(options, &client, place);
             shared.expect(node(place as u8 + 1));
             Arc::new(shared)
         };
@@ -51,7 +51,7 @@ impl Rig {
         self.applied += 1;
         let map_json = serde_json::to_vec(&self.map).unwrap().into();
         self.client
-            .told
+            .view
             .take_over(&VolumeNews {
                 applied: self.applied,
                 map_json,
@@ -61,11 +61,11 @@ impl Rig {
             })
             .unwrap();
         let nodes = [Some(node(1)), Some(node(2))];
-        let leads = choose_leads(&self.map, &nodes, &self.client.told.leads()).into();
+        let leads = choose_leads(&self.map, &nodes, &self.client.view.leads()).into();
         let beside = choose_beside(&self.map, &nodes);
-        let all: Vec<&Shared> = self.sessions.iter().map(|shared| &**shared).collect();
-        let stand_in = super::choose_stand_in(&all, &self.client.told, Instant::now() + Duration::from_secs(2));
-        Switch { leads, beside, stand_in }.make(&all, &self.client.told);
+        let all: Vec<&Session> = self.sessions.iter().map(|shared| &**shared).collect();
+        let stand_in = super::choose_stand_in(&all, &self.client.view, Instant::now() + Duration::from_secs(2));
+        Switch { leads, beside, stand_in }.make(&all, &self.client.view);
     }
 
     /// Node 2 offers to stand in, by this map.
@@ -251,10 +251,10 @@ fn a_primary_that_may_have_been_another_one_meanwhile_is_told_again() {
     rig.sent(0);
     rig.map.sets[0].epoch += 1;
     rig.tell();
-    assert!(!rig.sessions[0].is_to_greet(), "it leads on");
+    assert!(!rig.sessions[0].needs_handshake(), "it leads on");
     rig.map.sets[0].epoch += 2;
     rig.tell();
-    assert!(rig.sessions[0].is_to_greet() && !rig.sessions[1].is_to_greet());
+    assert!(rig.sessions[0].needs_handshake() && !rig.sessions[1].needs_handshake());
     rig.greet(0);
     assert_eq!(requests(&rig.sent(0)), [1]);
     rig.answer(0, 1);
@@ -355,22 +355,22 @@ fn files_are_asked_for_and_read_of_sets_with_one_member_only() {
 #[test]
 fn while_calls_wait_for_long_the_other_sessions_expect_news() {
     let mut rig = Rig::new(&[&[1, 2]]);
-    let told = rig.client.told.clone();
+    let view = rig.client.view.clone();
     rig.submit(0, 0, stat(FILE));
     rig.sessions[0].tick(Instant::now());
-    assert!(!told.expects_news());
+    assert!(!view.expects_news());
     let later = Instant::now() + Duration::from_secs(1);
     rig.sessions.iter().for_each(|session| session.tick(later));
-    assert!(told.expects_news());
+    assert!(view.expects_news());
     rig.lead_by(2);
     rig.greet(1);
     rig.sessions.iter().for_each(|session| session.tick(later));
-    assert!(told.expects_news());
+    assert!(view.expects_news());
     // That one, and the signs of life.
     rig.greet(0);
     (1..=20).for_each(|request| (0..2).for_each(|place| rig.answer(place, request)));
     rig.sessions.iter().for_each(|session| session.tick(later));
-    assert!(!told.expects_news());
+    assert!(!view.expects_news());
 }
 
 #[test] // PROTOCOL 24
@@ -378,13 +378,13 @@ fn a_stand_in_is_not_for_who_reaches_the_voter_or_knows_a_later_epoch() {
     let mut rig = Rig::new(&[&[1, 2]]);
     let old = rig.map.clone();
     rig.offer(&old);
-    assert_eq!(rig.client.told.stand_in(), None, "the voter is there");
+    assert_eq!(rig.client.view.stand_in(), None, "the voter is there");
     rig.lead_by(1);
     rig.sessions[0].lost_session("dead".into());
     rig.offer(&old);
-    assert_eq!(rig.client.told.stand_in(), None, "the voter has gone on alone");
+    assert_eq!(rig.client.view.stand_in(), None, "the voter has gone on alone");
     rig.offer(&rig.map.clone());
-    assert_eq!(rig.client.told.stand_in(), Some(1));
+    assert_eq!(rig.client.view.stand_in(), Some(1));
 }
 
 #[test] // PROTOCOL 24
@@ -393,7 +393,7 @@ fn a_voter_that_refuses_is_reached() {
     rig.submit(0, 0, stat(FILE));
     rig.sessions[0].finish(FopReply::failed(1, Errno::EHOSTDOWN));
     rig.offer(&rig.map.clone());
-    assert_eq!(rig.client.told.stand_in(), None);
+    assert_eq!(rig.client.view.stand_in(), None);
 }
 
 #[test] // R6, PROTOCOL 16, 24
@@ -414,7 +414,7 @@ fn only_reads_go_to_a_stand_in_and_what_they_opened_goes_home_after_it() {
     assert!(in_doubt.try_recv().is_err(), "it may have run");
     assert_eq!(rig.greet(0).open_objects[0].count, 1, "the first contact tells what was open before");
     rig.tell();
-    assert_eq!((rig.client.told.stand_in(), rig.greet(0).open_objects[0].count), (None, 2));
+    assert_eq!((rig.client.view.stand_in(), rig.greet(0).open_objects[0].count), (None, 2));
     assert_eq!(requests(&rig.sent(0)), [2]);
 }
 

@@ -1,23 +1,18 @@
-//! The nodes of a volume, with a session each: where its operations go.
+//! Owns a client's sessions, and gives each call to the one with its set's primary.
 //!
-//! The first session is with the node that was given; what that says of the others makes the further ones, which are
-//! begun at once and need not succeed: an operation on a set waits for its node as one on a single node does. Each node
-//! that has a member of any set has a session, also if it leads none: it tells the news when the others cannot, and
-//! calls for a set that it is to lead find it greeted already.
-//!
-//! A call goes to the node of its set's primary. When news say that this is another one, what the set's calls need goes
-//! from session to session, see `shared::moves`.
+//! The first session is with the node that the user named. Every other node with a brick of the volume gets one too, in the
+//! background, even if it has no primary: it can send news when the others cannot, and is ready for a failover.
 
 use crate::away::Away;
-use crate::driving;
-use crate::numbers::LINKS_MAX;
-use crate::pending::Limit;
-use crate::pending::PendingCall;
-use crate::placing::{Lead, choose_beside, choose_leads, nodes_of};
-use crate::session;
-use crate::shared::relocate;
-use crate::shared::{Client, OnLocksLost, Shared, Switch, choose_stand_in};
-use crate::volume::{Caller, ConnectError, ConnectOptions, Done, Polled, Target};
+use crate::calls::numbers::LINKS_MAX;
+use crate::calls::pending::{Limit, PendingCall};
+use crate::connection::{Connection as _, Embedding, Handshake};
+use crate::grpc::Grpc;
+use crate::options::{ConnectOptions, Target};
+use crate::routing::placement::{Lead, choose_beside, choose_leads, nodes_of};
+use crate::session::{Client, OnLocksLost, Peers, Session, Switch, choose_stand_in, relocate};
+use crate::types::{Caller, ConnectError, Done, Polled};
+use crate::{clock, event_loop, reconnect};
 use brickfs_common::attr::StatFs;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
@@ -31,22 +26,24 @@ const SPACE_TRIES: u32 = 3;
 
 /// A session with a node, and what runs it.
 pub(crate) struct Link {
-    pub shared: Arc<Shared>,
-    runtime: Arc<Runtime>,
+    pub shared: Arc<Session>,
+    /// `None` if an `Embedding` runs the session.
+    runtime: Option<Arc<Runtime>>,
 }
 
 /// See the file's head.
-pub(crate) struct Links {
+pub(crate) struct Router {
     /// By place, the one that was given first; more come when further nodes get members, none goes.
     all: Box<[OnceLock<Link>]>,
     client: Client,
     options: ConnectOptions,
+    embedding: Option<Arc<dyn Embedding>>,
     on_locks_lost: OnceLock<OnLocksLost>,
     /// Held while sessions are added and sets move, before any session's lock.
     following: Mutex<Following>,
 }
 
-/// See `Links::follow`.
+/// See `Router::follow`.
 #[derive(Default)]
 struct Following {
     /// Calls fail from now on, session by session: none goes from one to another any more.
@@ -54,27 +51,41 @@ struct Following {
 }
 
 impl Link {
-    /// Greets a node, which has to answer.
-    fn connect(shared: Shared) -> Result<Link, ConnectError> {
-        let shared = Arc::new(shared);
-        let (sender, greeted) = mpsc::channel();
+    /// Starts a session whose first handshake has to succeed.
+    fn connect(shared: Session) -> Result<Link, ConnectError> {
+        let (shared, (sender, connected)) = (Arc::new(shared), mpsc::channel());
         let theirs = shared.clone();
-        let gone = || ConnectError::Refused("the session closed during the handshake".into());
-        start_thread(move || session::run(&theirs, &sender))?;
-        let runtime = greeted.recv().map_err(|_| gone())??;
-        Ok(Link { shared, runtime })
+        // The caller may be running on another runtime, so even the handshake runs on the new thread.
+        let connect = move || {
+            let (runtime, mut connection) = (new_runtime()?, Box::<Grpc>::default());
+            let replies = runtime.block_on(connection.open(&Handshake(theirs.clone()), false))?;
+            Ok((reconnect::tasks(&theirs, connection, Some(replies)), theirs, runtime))
+        };
+        start_thread(move || match connect() {
+            Ok((tasks, session, runtime)) => {
+                sender.send(Ok(runtime.clone())).ok();
+                event_loop::run(&session, &runtime, tasks);
+            }
+            Err(error) => drop(sender.send(Err(error))),
+        })?;
+        let gone = ConnectError::Refused("the session closed during the handshake".into());
+        Ok(Link { shared, runtime: Some(connected.recv().unwrap_or(Err(gone))?) })
+    }
+
+    fn take_turn(&self) {
+        self.runtime.iter().for_each(|runtime| event_loop::take_turn(&self.shared, runtime));
     }
 
     /// The session with the node that answered, if it has sets of the volume, else one with a node that has: the first
     /// session is there for as long as the volume is connected, and a node without any could be taken away meanwhile.
     fn or_with_sets(self, options: &ConnectOptions, away: &Away, client: &Client) -> Link {
-        let nodes = client.told.nodes();
+        let nodes = client.view.nodes();
         if self.shared.node().is_none_or(|own| nodes.contains_key(&own)) {
             return self;
         }
         for (node, addresses) in nodes.into_iter().filter(|(_, addresses)| !addresses.is_empty()) {
             let target = Target::Away(away.at(addresses));
-            let shared = Shared::new(ConnectOptions { target, ..options.clone() }, client, 0);
+            let shared = Session::new(ConnectOptions { target, ..options.clone() }, client, 0);
             shared.expect(node);
             if let Ok(link) = Link::connect(shared) {
                 self.shared.shut_down();
@@ -85,25 +96,45 @@ impl Link {
     }
 }
 
-impl Links {
+impl Router {
     /// Greets the node that is given, which has to answer, and begins the sessions with the others.
-    pub fn connect(options: ConnectOptions) -> Result<Arc<Links>, ConnectError> {
-        let client = Client { id: ClientId(rand::random()), told: Arc::default(), numbers: Arc::default() };
-        let mut first = Link::connect(Shared::new(options.clone(), &client, 0))?;
+    pub fn connect(options: ConnectOptions) -> Result<Arc<Router>, ConnectError> {
+        let client = Client { id: ClientId(rand::random()), view: Arc::default(), numbers: Arc::default() };
+        let mut first = Link::connect(Session::new(options.clone(), &client, 0))?;
         if let Target::Away(away) = &options.target {
-            client.told.set_credentials(away.credentials().clone());
+            client.view.set_credentials(away.credentials().clone());
             away.keep_renewed().map_err(ConnectError::Runtime)?;
             first = first.or_with_sets(&options, away, &client);
         }
-        Links::over(first, options, client)
+        Router::over(first, options, client, None)
+    }
+
+    /// Like `connect`, without threads and sockets.
+    pub async fn connect_embedded(
+        options: ConnectOptions,
+        id: ClientId,
+        embedding: Arc<dyn Embedding>,
+    ) -> Result<Arc<Router>, ConnectError> {
+        let client = Client { id, view: Arc::default(), numbers: Arc::default() };
+        let (shared, mut connection) = (Arc::new(Session::new(options.clone(), &client, 0)), embedding.connection());
+        shared.give_loop_away();
+        let replies = connection.open(&Handshake(shared.clone()), false).await?;
+        reconnect::tasks(&shared, connection, Some(replies)).into_iter().for_each(|task| embedding.spawn(task));
+        Router::over(Link { shared, runtime: None }, options, client, Some(embedding))
     }
 
     /// With that session, and one with each other node that has members of the volume's sets.
-    fn over(first: Link, options: ConnectOptions, client: Client) -> Result<Arc<Links>, ConnectError> {
-        let links = Links {
+    fn over(
+        first: Link,
+        options: ConnectOptions,
+        client: Client,
+        embedding: Option<Arc<dyn Embedding>>,
+    ) -> Result<Arc<Router>, ConnectError> {
+        let links = Router {
             all: (0..LINKS_MAX).map(|_| OnceLock::new()).collect(),
             client,
             options,
+            embedding,
             on_locks_lost: OnceLock::new(),
             following: Mutex::default(),
         };
@@ -116,9 +147,9 @@ impl Links {
             begun
         };
         begun.inspect_err(|_| links.shut_down())?;
-        links.first().set_siblings(Arc::downgrade(&links));
+        links.first().set_peers(Arc::<Router>::downgrade(&links));
         // What the first one has heard before it knew of the others.
-        links.follow();
+        links.clone().follow();
         Ok(links)
     }
 
@@ -136,51 +167,43 @@ impl Links {
                 break;
             };
             let options = ConnectOptions { target: Target::Beside, ..self.options.clone() };
-            let shared = Arc::new(Shared::new(options, &self.client, place));
+            let shared = Arc::new(Session::new(options, &self.client, place));
             shared.expect(node);
-            shared.set_siblings(Arc::downgrade(self));
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = Arc::new(runtime.map_err(ConnectError::Runtime)?);
-            let (theirs, its) = (shared.clone(), runtime.clone());
-            self.all[place].set(Link { shared: shared.clone(), runtime }).ok(); // no session has that place
+            shared.set_peers(Arc::<Router>::downgrade(self));
+            let runtime = self.embedding.is_none().then(new_runtime).transpose()?;
+            // No session has that place.
+            self.all[place].set(Link { shared: shared.clone(), runtime: runtime.clone() }).ok();
             if let Some(on_locks_lost) = self.on_locks_lost.get().cloned() {
                 shared.set_on_locks_lost(on_locks_lost);
             }
-            start_thread(move || session::run_beside(&theirs, &its))?;
+            if let Some(runtime) = runtime {
+                start_thread(move || {
+                    event_loop::run(&shared, &runtime, reconnect::tasks(&shared, Box::<Grpc>::default(), None))
+                })?;
+            } else if let Some(embedding) = &self.embedding {
+                shared.give_loop_away();
+                reconnect::tasks(&shared, embedding.connection(), None)
+                    .into_iter()
+                    .for_each(|task| embedding.spawn(task));
+            }
         }
         Ok(())
     }
 
-    /// The map may have changed: from now on calls go where it says.
-    pub fn follow(self: &Arc<Self>) {
-        let following = self.lock_following();
-        if following.is_shut_down {
-            return;
-        }
-        let map = self.map();
-        if let Err(error) = self.add_missing(&map, &following) {
-            tracing::error!("a node of the volume cannot be reached from here: {error}");
-        }
-        self.switch(&map, &following);
-        drop(following);
-        // What a set could not run it may be able to by now.
-        self.all().for_each(|link| link.shared.send_later());
-    }
-
     fn switch(&self, map: &VolumeMap, _following: &MutexGuard<'_, Following>) {
-        let (nodes, before) = (self.nodes(), self.client.told.leads());
+        let (nodes, before) = (self.nodes(), self.client.view.leads());
         let leads = choose_leads(map, &nodes, &before);
         let beside = choose_beside(map, &nodes);
-        let all: Vec<&Shared> = self.all().map(|link| &*link.shared).collect();
+        let all: Vec<&Session> = self.all().map(|link| &*link.shared).collect();
         let changed = before.iter().zip(&leads).enumerate().filter(|(_, (before, now))| !before.goes_on_as(now));
         for (set, (before, now)) in changed {
             let node = nodes.get(now.place).copied().flatten().unwrap_or_default();
             let (epoch, is_moved) = (now.epoch, before.place != now.place);
             tracing::info!(volume = %map.name, set, epoch, %node, is_moved, "a set has a new primary");
         }
-        let (told, are_same) = (&self.client.told, leads[..] == before[..]);
-        let stand_in = choose_stand_in(&all, told, Instant::now()).filter(|_| are_same);
-        match (told.stand_in(), stand_in) {
+        let (view, are_same) = (&self.client.view, leads[..] == before[..]);
+        let stand_in = choose_stand_in(&all, view, clock::now()).filter(|_| are_same);
+        match (view.stand_in(), stand_in) {
             (None, Some(_)) => tracing::warn!(volume = %map.name,
                 "read-only, and reads may be stale: the only voter is unreachable, so the other node serves reads"),
             (Some(_), None) => {
@@ -188,32 +211,8 @@ impl Links {
             }
             _ => (),
         }
-        let leads = if are_same && stand_in == told.stand_in() { before } else { leads.into() };
-        Switch { leads, beside, stand_in }.make(&all, told);
-    }
-
-    /// Objects have got these homes. With `is_awaited` their new homes have said so, and wait for this client.
-    pub fn relocate(&self, objects: &[ObjectRef], is_awaited: bool) {
-        let following = self.lock_following();
-        if !following.is_shut_down {
-            let all: Vec<&Shared> = self.all().map(|link| &*link.shared).collect();
-            relocate(&all, &self.client.told, objects, is_awaited);
-        }
-    }
-
-    /// Follows where another session is to take all reads, or none any more.
-    pub fn look_at_stand_in(self: &Arc<Self>, now: Instant) {
-        let all: Vec<&Shared> = self.all().map(|link| &*link.shared).collect();
-        if choose_stand_in(&all, &self.client.told, now) != self.client.told.stand_in() {
-            self.follow();
-        }
-    }
-
-    /// Finds out whether the client still has locks.
-    pub fn look_at_locks(&self, now: Instant) {
-        // No lock moves from one session to another meanwhile.
-        let _following = self.lock_following();
-        self.client.told.lock_use.update(self.all().any(|link| link.shared.has_locks()), now);
+        let leads = if are_same && stand_in == view.stand_in() { before } else { leads.into() };
+        Switch { leads, beside, stand_in }.make(&all, view);
     }
 
     fn lock_following(&self) -> MutexGuard<'_, Following> {
@@ -239,13 +238,13 @@ impl Links {
     }
 
     /// The session with the node that was given.
-    pub fn first(&self) -> &Arc<Shared> {
+    pub fn first(&self) -> &Arc<Session> {
         &self.at(0).shared
     }
 
     /// The session with a set's primary.
-    pub fn of_set(&self, set: SetId) -> &Arc<Shared> {
-        &self.at(self.client.told.lead(set).place).shared
+    pub fn of_set(&self, set: SetId) -> &Arc<Session> {
+        &self.at(self.client.view.lead(set).place).shared
     }
 
     fn at(&self, place: usize) -> &Link {
@@ -254,17 +253,17 @@ impl Links {
 
     /// See `Volume::reaches_all_sets`.
     pub fn reach_all_sets(&self) -> bool {
-        self.client.told.leads().iter().all(|lead| self.at(lead.place).shared.is_open())
+        self.client.view.leads().iter().all(|lead| self.at(lead.place).shared.is_open())
     }
 
     /// See `Volume::is_crowded`. Other sessions say nothing: only bulk makes one forget its last small call.
     pub fn is_crowded(&self, set: SetId) -> bool {
-        self.at(self.client.told.lead(set).place).shared.is_crowded()
+        self.at(self.client.view.lead(set).place).shared.is_crowded()
     }
 
     /// The measured part of the write window of a set's session.
     pub fn path_bytes(&self, set: SetId) -> usize {
-        self.at(self.client.told.lead(set).place).shared.path_bytes()
+        self.at(self.client.view.lead(set).place).shared.path_bytes()
     }
 
     /// See `Volume::round_trip`.
@@ -274,24 +273,24 @@ impl Links {
 
     /// See `Volume::is_near`.
     pub fn is_near(&self, set: SetId) -> bool {
-        let lead = self.client.told.lead(set);
+        let lead = self.client.view.lead(set);
         self.options.poll && lead.is_alone && self.at(lead.place).shared.rings().is_some()
     }
 
     /// The root for this client.
     pub fn root(&self) -> ObjectRef {
         let own = ObjectRef { gfid: Gfid::ROOT, home: self.map().root_home };
-        self.client.told.root().unwrap_or(own)
+        self.client.view.root().unwrap_or(own)
     }
 
     /// Where the nodes are reached by others.
     pub fn addresses(&self) -> Vec<String> {
-        self.client.told.nodes().into_values().flatten().collect()
+        self.client.view.nodes().into_values().flatten().collect()
     }
 
     /// The newest volume map.
     pub fn map(&self) -> Arc<VolumeMap> {
-        self.client.told.map().expect("a connected volume has been sent its map")
+        self.client.view.map().expect("a connected volume has been sent its map")
     }
 
     /// Sends an operation to the set that it belongs to.
@@ -299,24 +298,19 @@ impl Links {
         if matches!(fop, Fop::StatFs) && self.all().nth(1).is_some() {
             return self.stat_fs(caller, done, SPACE_TRIES);
         }
-        let (set, lead) = self.client.told.choose(&fop);
+        let (set, lead) = self.client.view.choose(&fop);
         self.submit_by(lead, (set, Limit::NONE), caller, fop, done);
-    }
-
-    /// Sends an operation to a set.
-    pub fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
-        self.submit_by(self.client.told.lead(set), (set, Limit::NONE), caller, fop, done);
     }
 
     /// As `submit_to`, for a request that no program has made yet.
     pub fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
         let limit = Limit { is_prefetch: true, ..Limit::NONE };
-        self.submit_by(self.client.told.lead(set), (set, limit), caller, fop, done);
+        self.submit_by(self.client.view.lead(set), (set, limit), caller, fop, done);
     }
 
     /// As `submit`, with a limit.
     pub fn submit_within(&self, limit: Limit, caller: Caller, fop: Fop, done: Done) {
-        let (set, lead) = self.client.told.choose(&fop);
+        let (set, lead) = self.client.view.choose(&fop);
         self.submit_by(lead, (set, limit), caller, fop, done);
     }
 
@@ -326,34 +320,27 @@ impl Links {
     }
 
     fn submit_by(&self, lead: Lead, (set, limit): (SetId, Limit), caller: Caller, mut fop: Fop, mut done: Done) {
-        if matches!(fop, Fop::Lock { kind: Some(_), .. }) && self.client.told.lock_use.begin(Instant::now()) {
-            self.all().for_each(|link| link.shared.renew(Instant::now()));
+        if matches!(fop, Fop::Lock { kind: Some(_), .. }) && self.client.view.lock_use.begin(clock::now()) {
+            self.all().for_each(|link| link.shared.renew(clock::now()));
         }
         let mut place = lead.place;
         // Given back only where the set has moved since it was looked at, or a node stands in.
         while let Some(back) = self.at(place).shared.submit_within((set, limit), caller, fop, done) {
             (fop, done) = back;
-            let set = self.client.told.route(set, &mut fop);
-            place = self.client.told.place(set).session_of(&fop);
+            let set = self.client.view.route(set, &mut fop);
+            place = self.client.view.place(set).session_of(&fop);
         }
     }
 
-    /// See `Told::note_asked_again`.
+    /// See `VolumeView::note_asked_again`.
     pub fn asked_again(&self) -> u64 {
-        self.client.told.asked_again()
-    }
-
-    /// Has a call that did not run where it was sent run by a set.
-    pub fn adopt(&self, mut pending: PendingCall, set: SetId) {
-        while let Some(back) = self.at(self.client.told.lead(set).place).shared.adopt(pending, set) {
-            pending = back;
-        }
+        self.client.view.asked_again()
     }
 
     /// Each node answers for the sets that it leads.
     fn stat_fs(self: &Arc<Self>, caller: Caller, done: Done, tries: u32) {
-        let leads = self.client.told.leads();
-        let sets = if self.client.told.stand_in().is_some() { vec![SetId(0)] } else { first_sets(&leads) };
+        let leads = self.client.view.leads();
+        let sets = if self.client.view.stand_in().is_some() { vec![SetId(0)] } else { first_sets(&leads) };
         let sum = Arc::new(Mutex::new(Sum { left: sets.len(), space: StatFs::default(), done: Some(done) }));
         for set in sets {
             let (links, leads, sum) = (Arc::downgrade(self), leads.clone(), sum.clone());
@@ -361,7 +348,7 @@ impl Links {
                 let answered = sum.lock().unwrap_or_else(PoisonError::into_inner).add(reply);
                 let Some((done, reply)) = answered else { return };
                 // A node that has begun to lead sets meanwhile may have counted what another one has counted before.
-                let moved = |links: &Arc<Links>| !Arc::ptr_eq(&links.client.told.leads(), &leads);
+                let moved = |links: &Arc<Router>| !Arc::ptr_eq(&links.client.view.leads(), &leads);
                 match links.upgrade().filter(|links| tries > 1 && moved(links)) {
                     Some(links) => links.stat_fs(caller, done, tries - 1),
                     None => done(reply),
@@ -377,8 +364,10 @@ impl Links {
         loop {
             // So that the other nodes work while the first one is waited for: a listing asks all.
             let others = self.all().filter(|link| link.shared.needs_driver()).skip(1);
-            others.for_each(|link| driving::take_turn(&link.shared, &link.runtime));
-            self.all().for_each(|link| driving::drive(&link.shared, &link.runtime));
+            others.for_each(Link::take_turn);
+            for Link { shared, runtime } in self.all() {
+                runtime.iter().for_each(|runtime| event_loop::drive(shared, runtime));
+            }
             let is_one = self.all().nth(1).is_none();
             if is_one || !self.all().any(|link| link.shared.needs_driver()) {
                 return;
@@ -392,7 +381,7 @@ impl Links {
             return Polled::GaveUp;
         }
         loop {
-            self.all().for_each(|link| driving::take_turn(&link.shared, &link.runtime));
+            self.all().for_each(Link::take_turn);
             let Some(due) = self.all().find(|link| link.shared.needs_driver()) else { return Polled::Quiet };
             if is_called_away() {
                 return Polled::CalledAway;
@@ -407,6 +396,54 @@ impl Links {
     pub fn shut_down(&self) {
         self.lock_following().is_shut_down = true;
         self.all().for_each(|link| link.shared.shut_down());
+    }
+}
+
+impl Peers for Router {
+    fn follow(self: Arc<Self>) {
+        let following = self.lock_following();
+        if following.is_shut_down {
+            return;
+        }
+        let map = self.map();
+        if let Err(error) = self.add_missing(&map, &following) {
+            tracing::error!("a node of the volume cannot be reached from here: {error}");
+        }
+        self.switch(&map, &following);
+        drop(following);
+        // What a set could not run it may be able to by now.
+        self.all().for_each(|link| link.shared.send_later());
+    }
+
+    fn relocate(&self, objects: &[ObjectRef], is_awaited: bool) {
+        let following = self.lock_following();
+        if !following.is_shut_down {
+            let all: Vec<&Session> = self.all().map(|link| &*link.shared).collect();
+            relocate(&all, &self.client.view, objects, is_awaited);
+        }
+    }
+
+    fn look_at_stand_in(self: Arc<Self>, now: Instant) {
+        let all: Vec<&Session> = self.all().map(|link| &*link.shared).collect();
+        if choose_stand_in(&all, &self.client.view, now) != self.client.view.stand_in() {
+            self.follow();
+        }
+    }
+
+    fn look_at_locks(&self, now: Instant) {
+        // No lock moves from one session to another meanwhile.
+        let _following = self.lock_following();
+        self.client.view.lock_use.update(self.all().any(|link| link.shared.has_locks()), now);
+    }
+
+    fn submit_to(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
+        self.submit_by(self.client.view.lead(set), (set, Limit::NONE), caller, fop, done);
+    }
+
+    fn adopt(&self, mut pending: PendingCall, set: SetId) {
+        while let Some(back) = self.at(self.client.view.lead(set).place).shared.adopt(pending, set) {
+            pending = back;
+        }
     }
 }
 
@@ -441,6 +478,10 @@ impl Sum {
         let reply = FopReply { result: Ok(Answer::Space(self.space)), ..reply };
         if self.left == 0 { self.done.take().map(|done| (done, reply)) } else { None }
     }
+}
+
+fn new_runtime() -> Result<Arc<Runtime>, ConnectError> {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().map(Arc::new).map_err(ConnectError::Runtime)
 }
 
 fn start_thread(run: impl FnOnce() + Send + 'static) -> Result<(), ConnectError> {

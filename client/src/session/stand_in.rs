@@ -8,10 +8,8 @@
 //! | changes that were on their way, data that programs have written, fsync, unlock | wait for their primary: they may have run |
 //! | what was open and locked | stays with its primary's session, whose next greeting has to tell it (PROTOCOL 16) |
 
-use super::{Shared, State};
-use crate::told::{Placed, Told};
-use brickfs_common::errno::Errno;
-use brickfs_common::fop::Fop;
+use super::state::{Session, State};
+use crate::routing::view::VolumeView;
 use std::time::{Duration, Instant};
 
 /// A node is out of reach that has not greeted for so long, or answers no call. A node makes its offer after a longer
@@ -19,34 +17,15 @@ use std::time::{Duration, Instant};
 const OUT_OF_REACH_AFTER: Duration = Duration::from_secs(1);
 
 /// The place of the session whose offer is to be taken now, among all of a client.
-pub(crate) fn choose_stand_in(all: &[&Shared], told: &Told, now: Instant) -> Option<usize> {
-    let epochs = told.epochs();
+pub(crate) fn choose_stand_in(all: &[&Session], view: &VolumeView, now: Instant) -> Option<usize> {
+    let epochs = view.epochs();
     let place = all.iter().position(|shared| shared.lock().offered_in.as_ref() == Some(&epochs))?;
-    let is_away = |state: &State| match told.stand_in() {
+    let is_away = |state: &State| match view.stand_in() {
         // All sessions have ended when it began.
         Some(_) => state.lost_since.is_some(),
         None => state.is_out_of_reach(now),
     };
     all.iter().all(|shared| shared.place == place || is_away(&shared.lock())).then_some(place)
-}
-
-impl Placed {
-    /// The place of the session that takes a call.
-    pub(crate) fn session_of(&self, fop: &Fop) -> usize {
-        self.stand_in.filter(|_| fop.only_reads()).unwrap_or(self.lead.place)
-    }
-
-    /// What a call is answered with that is not sent at all.
-    pub(super) fn refusal_of(&self, fop: &Fop) -> Option<Errno> {
-        self.stand_in?;
-        match fop {
-            // See `Volume::is_read_without_lease`.
-            Fop::Write { .. } | Fop::SetAttr { .. } => None,
-            Fop::Lock { kind: Some(_), .. } | Fop::TestLock { .. } => Some(Errno::ENOLCK),
-            Fop::Open { writes: true, .. } => Some(Errno::EROFS),
-            other => other.is_mutation().then_some(Errno::EROFS),
-        }
-    }
 }
 
 impl State {
@@ -60,11 +39,11 @@ impl State {
 }
 
 /// Takes an offer, or leaves it, where it is time to.
-pub(super) fn review_offer(shared: &Shared, now: Instant) {
+pub(super) fn review_offer(shared: &Session, now: Instant) {
     let is_offered = shared.lock().offered_in.is_some();
-    if (is_offered || shared.told.stand_in().is_some())
-        && let Some(siblings) = shared.siblings()
+    if (is_offered || shared.view.stand_in().is_some())
+        && let Some(peers) = shared.peers()
     {
-        siblings.look_at_stand_in(now);
+        peers.look_at_stand_in(now);
     }
 }

@@ -1,30 +1,31 @@
-//! What becomes of a reply: it is handed to who waits, or the call goes on elsewhere or later. No reply is handed out
-//! while `state` is held.
+//! Hands a reply to its caller, unless the call has to be resent or redirected.
 
-use super::{HOPS_MAX, NewCall, Shared, State, homes};
-use crate::opens::OpenEffect;
-use crate::pending::Limit;
-use crate::retry::is_retry;
-use crate::volume::Caller;
+use super::homes;
+use super::state::{PATIENCE, Session, State};
+use crate::calls::opens::OpenEffect;
+use crate::calls::retry::is_retry;
+use crate::clock;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply};
 use brickfs_common::ids::SetId;
 use brickfs_proto::v1::Op;
 use std::sync::{Arc, MutexGuard};
-use std::time::Instant;
 
-impl Shared {
+/// How often a call may be sent on: what is where changes while it is on its way.
+const HOPS_MAX: u8 = 16;
+
+impl Session {
     /// Hands a reply to who waits for it.
     pub(crate) fn finish(self: &Arc<Self>, reply: FopReply) {
         if reply.homes != [None; 2] {
             homes::follow_objects(self, &reply);
         }
         let mut state = self.lock();
-        if state.is_to_greet {
+        if state.needs_handshake {
             return; // what was asked is asked again, at the primary of its set
         }
         let is_done = reply.result.is_ok() && reply.go_to.is_none();
-        let waker = state.outgoing.answered(reply.request, is_done, Instant::now());
+        let waker = state.outgoing.answered(reply.request, is_done, clock::now());
         if let Some(borrowed) = &mut state.borrowed {
             borrowed.give_back(reply.request);
         }
@@ -36,18 +37,18 @@ impl Shared {
 
     fn hand_out(self: &Arc<Self>, mut state: MutexGuard<'_, State>, mut reply: FopReply) {
         // The map with a new set is on its way.
-        let is_early = reply.go_to.is_some_and(|set| self.told.place(set).epoch == 0);
+        let is_early = reply.go_to.is_some_and(|set| self.view.place(set).epoch == 0);
         if (is_early || is_retry(&reply))
             && let Some(pending) = state.pending.get_mut(reply.request)
             && !pending.is_for_backup()
         {
             let since = pending.since;
-            if since.elapsed() < 2 * super::PATIENCE && !self.told.lead(SetId(pending.call.set as u16)).is_alone {
+            if clock::since(since) < 2 * PATIENCE && !self.view.lead(SetId(pending.call.set as u16)).is_alone {
                 self.put_off.notify_one();
             }
             state.answered = state.answered.max(Some(since));
             state.later.insert(reply.request);
-            self.told.note_asked_again();
+            self.view.note_asked_again();
             return;
         }
         let taken = state.pending.take(reply.request);
@@ -58,7 +59,7 @@ impl Shared {
         }
         if let Some(OpenEffect::Releases(object)) = taken.as_ref().map(|pending| pending.open_effect)
             && !state.opens.is_open(&object.gfid)
-            && self.told.lead(object.home).place != self.place
+            && self.view.lead(object.home).place != self.place
         {
             // This node stands in, and the file was opened before that.
             reply.go_to = Some(object.home);
@@ -76,7 +77,7 @@ impl Shared {
                 // These two are answered by a node, whoever leads the set.
                 let is_for_node = matches!(pending.call.op(), Op::Renew | Op::Statfs);
                 if reply.result.is_ok() && !is_for_node && !pending.is_for_backup() {
-                    self.told.note_loss(*reply.answered_by.insert(SetId(pending.call.set as u16)), reply.loss);
+                    self.view.note_loss(*reply.answered_by.insert(SetId(pending.call.set as u16)), reply.loss);
                 }
                 state.opens.answered(pending.open_effect, &reply);
                 let to_ask = pending.lock.as_ref().map_or(Vec::new(), |call| state.locks.answered(call, &reply));
@@ -95,8 +96,8 @@ impl Shared {
                 }
                 self.ask_for_locks(state, to_ask);
                 homes::note_opened(self, &pending, &reply);
-                if reply.descriptor.is_some() && !self.told.lead(SetId(pending.call.set as u16)).is_alone {
-                    reply.descriptor = None; // it was asked for before the set had others, see `placing::Lead`
+                if reply.descriptor.is_some() && !self.view.lead(SetId(pending.call.set as u16)).is_alone {
+                    reply.descriptor = None; // it was asked for before the set had others, see `placement::Lead`
                 }
                 (pending.done)(reply);
             }
@@ -108,22 +109,6 @@ impl Shared {
                     self.submit_anywhere(object.home, Fop::Release { object });
                 }
             }
-        }
-    }
-
-    /// Calls about locks that follow from an answer; nothing may come between.
-    pub(super) fn ask_for_locks(&self, mut state: MutexGuard<'_, State>, fops: Vec<Fop>) {
-        let mut waker = None;
-        for fop in fops {
-            let (Fop::Lock { object, .. } | Fop::CancelLock { object, .. }) = &fop else { continue };
-            let set = object.home;
-            let placed = self.told.place(set);
-            let new = NewCall { set, placed, caller: Caller::default(), fop };
-            waker = self.push(&mut state, new, Limit::NONE, Box::new(|_| ())).or(waker);
-        }
-        drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
         }
     }
 

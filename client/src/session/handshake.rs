@@ -1,8 +1,12 @@
-//! The beginning and the end of a session: what a greeting says, and what its answer changes.
+//! The beginning and the end of a session: what the handshake announces, and what its answer changes.
 
-use super::{Rings, Shared, State, answer_all, leases, stand_in};
+use super::rings::Rings;
+use super::state::{Session, State, answer_all};
+use super::{leases, stand_in};
+use crate::clock;
 use crate::lent::Borrowed;
-use crate::volume::ConnectError;
+use crate::mistakes::Mistake;
+use crate::types::ConnectError;
 use brickfs_common::activity::Origin;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -23,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-impl Shared {
+impl Session {
     /// The session, if there is one and the lease is good for a while yet: until two thirds of it are over what is
     /// this machine's may be read without asking (PROTOCOL 16).
     pub(crate) fn session_with_lease(&self, now: Instant) -> Option<u64> {
@@ -45,18 +49,18 @@ impl Shared {
 
     /// The next greeting: one session number higher, with all that is open.
     pub(crate) fn hello(&self) -> (u64, v1::Call) {
-        let map = self.told.map();
+        let map = self.view.map();
         let mut state = leases::lock_for_handshake(self);
         let session = self.session.fetch_add(1, Ordering::AcqRel) + 1;
         state.outgoing.greet(session);
-        state.is_to_greet = false;
-        state.greeted = Some(Instant::now());
-        let stand_in = if self.told.stand_in() == Some(self.place) { FEATURE_STAND_IN } else { 0 };
-        state.has_told_locks = self.told.lock_use.has_locks() || !state.locks.is_empty();
+        state.needs_handshake = false;
+        state.greeted = Some(clock::now());
+        let stand_in = if self.view.stand_in() == Some(self.place) { FEATURE_STAND_IN } else { 0 };
+        state.has_told_locks = self.view.lock_use.has_locks() || !state.locks.is_empty();
         let no_locks = if state.has_told_locks { 0 } else { FEATURE_NO_LOCKS };
         let locks = state.locks.announce();
         let unproven = if locks.iter().all(|lock| lock.proof.is_some()) { 0 } else { FEATURE_UNPROVEN_LOCKS };
-        let local_opens = if self.told.leases.local_opens().is_empty() { 0 } else { FEATURE_LOCAL_OPENS };
+        let local_opens = if self.view.leases.local_opens().is_empty() { 0 } else { FEATURE_LOCAL_OPENS };
         let hello = Hello {
             protocol_min: MOUNT_VERSIONS.min,
             protocol_max: MOUNT_VERSIONS.max,
@@ -79,8 +83,8 @@ impl Shared {
             locks,
             lowest_unanswered: state.pending.lowest_unanswered(),
             // Those by which what is announced was given to this session.
-            epochs: self.told.epochs_of_replicas(),
-            reclaimed_in: self.told.reclaimed_in(),
+            epochs: self.view.epochs_of_replicas(),
+            reclaimed_in: self.view.reclaimed_in(),
             origin: Origin {
                 host: Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
                 pid: Some(std::process::id()),
@@ -100,13 +104,13 @@ impl Shared {
         if !welcome.locks_lost {
             self.note_reclaimed();
         }
-        self.told.has_file_handles.fetch_or(welcome.features & FEATURE_FILE_HANDLES != 0, Ordering::Relaxed);
+        self.view.has_file_handles.fetch_or(welcome.features & FEATURE_FILE_HANDLES != 0, Ordering::Relaxed);
         self.hear(&welcome.news)?;
         if let Some(root) = welcome.root {
-            self.told.set_root(root);
+            self.view.set_root(root);
         }
         if !welcome.identity_path.is_empty() {
-            self.told.set_identity_path(PathBuf::from(&welcome.identity_path));
+            self.view.set_identity_path(PathBuf::from(&welcome.identity_path));
         }
         {
             let mut state = self.lock();
@@ -115,7 +119,7 @@ impl Shared {
             state.borrowed = borrowed;
             state.lease = Duration::from_millis(u64::from(welcome.lease_ms));
             state.confirmed = state.greeted;
-            state.handshake_time = state.greeted.map_or(Duration::ZERO, |greeted| greeted.elapsed());
+            state.handshake_time = state.greeted.map_or(Duration::ZERO, clock::since);
             state.are_files_void = false;
         }
         self.lose_locks(welcome.locks_lost);
@@ -125,8 +129,8 @@ impl Shared {
     /// The node has accepted the handshake. That counts only if no set has moved to or from this session since it was sent.
     pub(super) fn note_reclaimed(&self) {
         let state = self.lock();
-        if !state.is_to_greet {
-            self.told.note_reclaimed(self.place);
+        if !state.needs_handshake {
+            self.view.note_reclaimed(self.place);
         }
     }
 
@@ -159,12 +163,12 @@ impl Shared {
     pub(crate) fn hear(&self, news: &VolumeNews) -> Result<(), serde_json::Error> {
         let offered: Option<VolumeMap> = news.stands_in.then(|| serde_json::from_slice(&news.map_json)).transpose()?;
         self.lock().offered_in = offered.map(|map| map.sets.iter().map(|set| set.epoch).collect());
-        let is_new = self.told.take_over(news)?;
-        if is_new && let Some(siblings) = self.siblings() {
-            siblings.follow();
+        let is_new = self.view.take_over(news)?;
+        if is_new && let Some(peers) = self.peers() {
+            peers.follow();
         }
-        if let Some(siblings) = self.siblings().filter(|_| !news.arrivals.is_empty()) {
-            siblings.relocate(&news.arrivals, true);
+        if let Some(peers) = self.peers().filter(|_| !news.arrivals.is_empty()) {
+            peers.relocate(&news.arrivals, true);
         }
         Ok(())
     }
@@ -175,17 +179,23 @@ impl Shared {
         self.give_up_late(false);
         {
             let mut state = self.lock();
-            if state.is_to_greet {
+            if state.needs_handshake {
                 return false;
             }
-            let epochs = self.told.epochs();
+            let epochs = self.view.epochs();
             let epoch_of = |set: SetId| epochs.get(usize::from(set.0)).copied().unwrap_or(0);
-            self.told.note_asked_again();
+            self.view.note_asked_again();
             // An old renewal must not contradict the handshake.
             let renewal_fence = state.renewal_fence();
             let fence_of = |call: &v1::Call| if call.op() == v1::Op::Renew { renewal_fence } else { call.fence };
             let State { pending, outgoing, trouble, later, .. } = &mut *state;
-            let generation = self.told.place(SetId(0)).generation;
+            if Mistake::RenumbersResends.is_planted() {
+                for mut call in pending.take_all() {
+                    (call.call.request, call.call.lowest_unanswered) = pending.next_numbers();
+                    pending.insert(call);
+                }
+            }
+            let generation = self.view.place(SetId(0)).generation;
             outgoing.open(pending.resend(epoch_of).map(|call| v1::Call {
                 generation,
                 fence: fence_of(call),
@@ -195,13 +205,13 @@ impl Shared {
             later.clear();
             (state.lost_since, state.is_removed) = (None, false);
         }
-        stand_in::review_offer(self, Instant::now());
+        stand_in::review_offer(self, clock::now());
         self.wake_stream();
         true
     }
 
     /// There is still no session.
-    pub(crate) fn failed_to_greet(&self, error: &ConnectError) {
+    pub(crate) fn failed_to_connect(&self, error: &ConnectError) {
         self.lock().is_removed |= matches!(error, ConnectError::Removed);
         self.lost_session(error.to_string());
     }
@@ -217,20 +227,12 @@ impl Shared {
     pub(crate) fn is_served_by(&self, serving: AbortHandle) -> bool {
         let mut state = self.lock();
         state.serving = Some(serving);
-        !state.is_to_greet
-    }
-
-    /// Ends a session that cannot be relied on; the node is greeted anew. Called by who has the wheel.
-    pub(crate) fn give_up_session(&self, why: &str) {
-        tracing::error!(volume = %self.options.volume, "the session is abandoned: {why}");
-        let serving = self.lock().end_to_greet();
-        serving.iter().for_each(AbortHandle::abort);
-        self.wake_stream();
+        !state.needs_handshake
     }
 
     /// Whether the session has ended because the node is to be greeted anew.
-    pub(crate) fn is_to_greet(&self) -> bool {
-        self.lock().is_to_greet
+    pub(crate) fn needs_handshake(&self) -> bool {
+        self.lock().needs_handshake
     }
 
     /// The session has broken: its node says anew whether it stands in.

@@ -1,0 +1,42 @@
+//! Deliberate bugs in the client and the mount, which the simulator switches on to show that it finds them. They exist
+//! only with the feature `mistakes`.
+
+/// One deliberate bug.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Mistake {
+    /// fsync does not wait for queued writes.
+    FsyncSkipsWrites,
+    /// A request that is resent after a handshake gets a new number.
+    RenumbersResends,
+    /// No descriptor reports that a power loss has undone its writes.
+    HidesPowerLoss,
+    /// A recall is acknowledged, and the cache keeps the entry.
+    IgnoresRecalls,
+}
+
+#[cfg(feature = "mistakes")]
+thread_local! {
+    /// A simulation runs on one thread, so other tests are not affected.
+    static PLANTED: std::cell::Cell<Option<Mistake>> = const { std::cell::Cell::new(None) };
+}
+
+impl Mistake {
+    /// Whether the code is to make this mistake.
+    #[inline]
+    pub fn is_planted(self) -> bool {
+        #[cfg(feature = "mistakes")]
+        return PLANTED.get() == Some(self);
+        #[cfg(not(feature = "mistakes"))]
+        false
+    }
+
+    /// Runs `work` with this mistake.
+    #[cfg(feature = "mistakes")]
+    pub fn during<R>(self, work: impl FnOnce() -> R) -> R {
+        PLANTED.set(Some(self));
+        let result = work();
+        PLANTED.set(None);
+        result
+    }
+}
