@@ -1,6 +1,5 @@
 //! What was typed: by a person, by mount(8) or by /etc/fstab.
 
-use crate::consistency::Consistency;
 use crate::mount_options::{self, KernelOptions};
 use brickfs_client::config_file::{self, CLIENT_KEYS, Setting};
 use brickfs_client::log_filter;
@@ -8,6 +7,7 @@ use brickfs_client::security::installed::CLIENT_CONFIG;
 use brickfs_common::cluster::address::{BadHost, TypedHost};
 use brickfs_common::spelling::{parse_seconds, parse_switch};
 use brickfs_common::volume_spec::is_volume_name;
+use brickfs_mount::Consistency;
 use clap::Parser;
 use std::ffi::OsString;
 use std::io::ErrorKind;

@@ -2,10 +2,8 @@
 
 use crate::adapter::Mount;
 use crate::cli::MountPlan;
-use crate::consistency::Consistency;
-use crate::fs::{ALL_PAGES, Fs, NO_PAGES, Order, Turn};
 use crate::kernel_mount::{MountPoint, change_flags};
-use crate::lanes::Lanes;
+use crate::linux::Linux;
 use crate::logging;
 use crate::mount_command::{MountCommand, wait_for_outcome};
 use crate::readahead;
@@ -14,12 +12,15 @@ use crate::waiting::{Reached, wait_for_volume};
 use anyhow::{Context as _, bail};
 use brickfs_client::open_files;
 use brickfs_client::volume::Volume;
-use std::ffi::OsStr;
+use brickfs_mount::{Fs, TIMEOUT};
 use std::os::fd::{AsFd as _, AsRawFd as _};
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+/// A mount that has ended waits this long for an answer to the writes that programs have left.
+const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Changes the flags of a mount that is there.
 pub fn remount(plan: &MountPlan) -> anyhow::Result<()> {
@@ -67,11 +68,23 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     };
     let (session, volume, fs) = session.inspect_err(log)?;
     let ended = session.join();
-    fs.end();
+    let (writing, holding) = (fs.clone(), fs);
+    run_until_silent(&volume, LAST_WRITES_TIMEOUT, async move |progress| writing.finish_writes(progress).await);
+    run_until_silent(&volume, TIMEOUT, async move |progress| holding.release_held(progress).await);
     volume.shutdown();
-    fs.invalidations.end();
     tracing::info!("unmounted");
     ended.context("the FUSE session failed").inspect_err(log)
+}
+
+/// Runs a step of unmounting until it ends, or reports no progress for so long.
+fn run_until_silent<F>(volume: &Volume, timeout: Duration, step: impl FnOnce(Box<dyn Fn() + Send + Sync>) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let (sender, progress) = mpsc::channel();
+    brickfs_mount::spawn(step(Box::new(move || sender.send(()).unwrap_or(()))));
+    volume.drive();
+    while progress.recv_timeout(timeout).is_ok() {}
 }
 
 /// mount(8) expects a helper to refuse a volume that is already mounted on the directory, as the kernel does for a disk.
@@ -100,25 +113,8 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
     command.check_not_interrupted()?;
     // Until here a signal just ends the process. From here on it must unmount.
     let signals = hear_signals()?;
-    let fs = Fs::new(volume.clone(), root, plan.consistency);
-    let ticking = Arc::downgrade(&fs);
-    volume.on_tick(move |now| {
-        if let Some(fs) = ticking.upgrade() {
-            fs.tick(now);
-        }
-    });
-    let losing = Arc::downgrade(&fs);
-    volume.on_locks_lost(move |objects| {
-        if let Some(fs) = losing.upgrade() {
-            fs.lose_locks(objects);
-        }
-    });
-    let caching = Arc::downgrade(&fs);
-    volume.use_leases(move |event| {
-        if let Some(fs) = caching.upgrade() {
-            fs.handle_lease_event(&event);
-        }
-    });
+    let (host, jobs) = Linux::new();
+    let fs = Fs::mount(&volume, Arc::new(host), root, plan.consistency);
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let filesystem = Mount::new(fs.clone(), &volume, shifts.clone(), plan);
     let mut kernel = plan.kernel.clone();
@@ -131,12 +127,7 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
         shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
         raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
         let session = session.spawn().context("cannot start the FUSE session")?;
-        invalidate_as_asked(fs.clone(), session.notifier())?;
-        let turns = Arc::new(Lanes::new(fs.pages.connect()));
-        for _ in 0..if plan.consistency == Consistency::Gateway { GATEWAY_PAGE_THREADS } else { 1 } {
-            drop_passed_pages(fs.clone(), turns.clone(), session.notifier())?;
-        }
-        invalidate_moved_dirs(&fs, session.notifier())?;
+        jobs.serve(&session.notifier(), plan.consistency)?;
         obey_signals(signals, point.clone(), &fs)?;
         command.report_mounted()?;
         Ok(session)
@@ -144,73 +135,6 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
     let session = serve().inspect_err(|_| point.undo_mount())?;
     tracing::info!(source, "mounted");
     Ok((session, volume, fs))
-}
-
-/// Tells the kernel what `fs::invalidations` asks for, on a thread of its own.
-fn invalidate_as_asked(fs: Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
-    let run = move || {
-        while let Some((ino, wanted)) = fs.invalidations.next() {
-            for (parent, name) in fs.invalidations.names_of(ino) {
-                let (parent, name) = (fuser::INodeNo(parent), OsStr::from_bytes(name.as_ref()));
-                // Before Linux 6.2 a name can only be dropped, which also detaches what is mounted on it. Any other error
-                // means that the kernel has already forgotten the name.
-                if notifier.expire_entry(parent, name).is_err_and(|error| error.raw_os_error() == Some(libc::ENOTSUP)) {
-                    notifier.inval_entry(parent, name).ok();
-                }
-            }
-            drop_pages(&notifier, ino, if wanted.has_pages { ALL_PAGES } else { NO_PAGES });
-            if wanted.has_pages {
-                fs.note_dropped(ino);
-            }
-            wanted.then.into_iter().for_each(|then| then());
-        }
-    };
-    std::thread::Builder::new()
-        .name("brickfs-inval".into())
-        .spawn(run)
-        .context("cannot start a cache invalidation thread")?;
-    Ok(())
-}
-
-/// Lets `fs::moved_dirs` reach the kernel.
-fn invalidate_moved_dirs(fs: &Arc<Fs>, notifier: fuser::Notifier) -> anyhow::Result<()> {
-    let invalidate = move |parent: u64, name: &[u8]| {
-        // An error says that the kernel has dropped the dentry by itself.
-        notifier.inval_entry(fuser::INodeNo(parent), OsStr::from_bytes(name)).ok();
-    };
-    fs.invalidate_moved_dirs(invalidate).context("cannot start a cache invalidation thread")
-}
-
-/// A gateway drops the pages of every file that it splices. Each file that is being read from an unavailable set blocks
-/// one of these threads.
-const GATEWAY_PAGE_THREADS: usize = 32;
-
-/// Drops the pages that writes pass (`fs::pages`), on a thread of its own too. The thread ends with the process.
-fn drop_passed_pages(fs: Arc<Fs>, turns: Arc<Lanes<Turn>>, notifier: fuser::Notifier) -> anyhow::Result<()> {
-    let run = move || {
-        turns.serve(|turn| {
-            turn(&fs.pages, &|ino, order| match order {
-                Order::Drop(span) => drop_pages(&notifier, ino, span),
-                Order::Store(offset, byte) => {
-                    if let Err(error) = notifier.store(fuser::INodeNo(ino), offset, &[byte]) {
-                        tracing::warn!(ino, "cannot tell the kernel the new size of a file: {error}");
-                    }
-                }
-            });
-        });
-    };
-    std::thread::Builder::new()
-        .name("brickfs-pages".into())
-        .spawn(run)
-        .context("cannot start a cache invalidation thread")?;
-    Ok(())
-}
-
-/// Of so many bytes from an offset; 0: up to the end.
-fn drop_pages(notifier: &fuser::Notifier, ino: u64, (offset, length): (u64, u64)) {
-    if let Err(error) = notifier.inval_inode(fuser::INodeNo(ino), offset as i64, length as i64) {
-        tracing::warn!(ino, "cannot invalidate the page cache of a file, which may be stale: {error}");
-    }
 }
 
 /// INIT alone leaves the kernel's readahead at 128 KiB. Asks the mount nothing, for it does not serve yet.

@@ -2,22 +2,18 @@
 
 mod adapter;
 mod cli;
-mod consistency;
 mod daemon;
-mod fs;
 mod hosts;
 mod kernel_mount;
 mod lanes;
-mod local_file;
+mod linux;
 mod logging;
 mod mount_command;
 mod mount_options;
 mod namespace;
-mod prefetch;
 mod reach;
 mod readahead;
 mod shifts;
-mod tables;
 mod waiting;
 
 use brickfs_client::stderr_log::print_error;

@@ -1,9 +1,9 @@
 //! Domain types from and to fuser's.
 
-use crate::fs::UNKNOWN_ID;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind, SetTime, Timestamp};
 use brickfs_common::errno::Errno;
+use brickfs_mount::UNKNOWN_ID;
 use fuser::{FileAttr, FileType, INodeNo, Owner, Request, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

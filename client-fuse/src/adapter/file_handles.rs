@@ -5,7 +5,6 @@
 //! and looks up that name. The directory's home knows the name, so that listing starts with it and needs no request.
 
 use crate::cli::MountPlan;
-use crate::fs::{Fs, Item, Listing, Reply, Told};
 use brickfs_client::inode_search::InodeFinder;
 use brickfs_client::volume::{Caller, Volume};
 use brickfs_common::attr::Kind;
@@ -13,6 +12,8 @@ use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::Located;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::name::Name;
+use brickfs_mount::{Fs, Item, Listing, Told};
+use futures::channel::oneshot;
 use lru::LruCache;
 use std::num::NonZeroUsize;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -62,57 +63,58 @@ impl FileHandles {
     }
 
     /// Like `Fs::look_up`, and also answers for `.` and `..`.
-    pub fn look_up(self: &Arc<Self>, caller: Caller, ino: u64, name: &[u8], done: Reply<Told>) {
+    pub async fn look_up(&self, caller: Caller, (ino, name): (u64, &[u8])) -> Result<Told, Errno> {
         let reconnect = self.state().reconnects.pop(&caller.pid);
         let reconnects = reconnect.is_some_and(|it| it.parent == ino && it.name.as_bytes() == name);
-        match name {
-            b"." => self.look_up_self(caller, ino, with_handle_errors(done)),
-            b".." => self.look_up_parent(caller, ino, with_handle_errors(done)),
-            _ => self.fs.look_up(caller, ino, name, if reconnects { with_handle_errors(done) } else { done }),
-        }
+        let (told, is_for_handle) = match name {
+            b"." => (self.look_up_self(caller, ino).await, true),
+            b".." => (self.look_up_parent(caller, ino).await, true),
+            _ => (self.fs.look_up(caller, (ino, name)).await, reconnects),
+        };
+        // The kernel must not report ESTALE for an object that may exist.
+        told.map_err(
+            |errno| if is_for_handle && !matches!(errno, Errno::ESTALE | Errno::ENOENT) { UNAVAILABLE } else { errno },
+        )
     }
 
-    fn look_up_self(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
+    async fn find(&self, caller: Caller, ino: u64) -> Result<Located, Errno> {
+        let (sender, found) = oneshot::channel();
+        self.finder.find(caller, ino, move |found| drop(sender.send(found)));
+        found.await.ok().and_then(Result::ok).ok_or(UNAVAILABLE)?.ok_or(Errno::ESTALE)
+    }
+
+    async fn look_up_self(&self, caller: Caller, ino: u64) -> Result<Told, Errno> {
         let resolved = self.state().resolved.get(&ino).copied();
-        if let Some(object) = resolved {
-            return self.enter(caller, object, done);
-        }
-        let this = self.clone();
-        self.finder.find(caller, ino, move |found| match found {
-            Ok(Some(Located { object, .. })) => this.enter(caller, object, done),
-            Ok(None) => done(Err(Errno::ESTALE)),
-            Err(_) => done(Err(UNAVAILABLE)),
-        });
+        let object = match resolved {
+            Some(object) => object,
+            None => self.find(caller, ino).await?.object,
+        };
+        self.enter(caller, object).await
     }
 
-    fn look_up_parent(self: &Arc<Self>, caller: Caller, ino: u64, done: Reply<Told>) {
-        let this = self.clone();
-        self.finder.find(caller, ino, move |found| match found {
-            Ok(Some(Located { object: directory, place: Some((parent, name)) })) => {
-                let reconnect = Reconnect { directory, parent: parent.gfid.ino(), name, listing: None };
-                this.state().reconnects.put(caller.pid, reconnect);
-                this.enter(caller, parent, done);
-            }
-            Ok(_) => done(Err(Errno::ESTALE)),
-            Err(_) => done(Err(UNAVAILABLE)),
-        });
+    async fn look_up_parent(&self, caller: Caller, ino: u64) -> Result<Told, Errno> {
+        let Located { object: directory, place } = self.find(caller, ino).await?;
+        let (parent, name) = place.ok_or(Errno::ESTALE)?;
+        self.state()
+            .reconnects
+            .put(caller.pid, Reconnect { directory, parent: parent.gfid.ino(), name, listing: None });
+        self.enter(caller, parent).await
     }
 
     /// Gives the kernel an inode without a name. The ordinary `get_attr` follows moves and adds up stripes.
-    fn enter(self: &Arc<Self>, caller: Caller, object: ObjectRef, done: Reply<Told>) {
-        let (this, ino) = (self.clone(), self.fs.count_lookup(object));
-        let answer = move |told: Result<Told, Errno>| match told {
+    async fn enter(&self, caller: Caller, object: ObjectRef) -> Result<Told, Errno> {
+        let ino = self.fs.count_lookup(object);
+        match self.fs.get_attr(caller, ino).await {
             Ok(told) if told.attr.nlink > 0 => {
-                this.state().resolved.put(object.gfid.ino(), ObjectRef { home: told.attr.home, ..object });
-                done(Ok(told));
+                self.state().resolved.put(object.gfid.ino(), ObjectRef { home: told.attr.home, ..object });
+                Ok(told)
             }
             failed => {
-                this.state().resolved.pop(&object.gfid.ino());
-                this.fs.forget(ino, 1);
-                done(failed.and(Err(Errno::ESTALE)));
+                self.state().resolved.pop(&object.gfid.ino());
+                self.fs.forget(ino, 1);
+                failed.and(Err(Errno::ESTALE))
             }
-        };
-        self.fs.get_attr(caller, ino, Box::new(answer));
+        }
     }
 
     /// Notes an opened directory. Only the kernel's search for a name has neither O_DIRECTORY nor O_LARGEFILE.
@@ -145,10 +147,4 @@ impl FileHandles {
         reply.finish(Ok(()));
         None
     }
-}
-
-/// Keeps the kernel from reporting ESTALE for an object that may exist.
-fn with_handle_errors(done: Reply<Told>) -> Reply<Told> {
-    let is_gone = |errno| matches!(errno, Errno::ESTALE | Errno::ENOENT);
-    Box::new(move |told| done(told.map_err(|errno| if is_gone(errno) { errno } else { UNAVAILABLE })))
 }

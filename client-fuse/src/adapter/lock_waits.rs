@@ -1,10 +1,11 @@
 //! The requests that wait for a lock. They are the only ones that FUSE_INTERRUPT ends, see `brickfs_client::signals`.
 
 use super::convert::caller;
-use crate::fs::{Locking, Reply};
+use super::replies::Reply;
 use brickfs_client::signals::InterruptedLockWait;
 use brickfs_client::volume::Caller;
 use brickfs_common::errno::Errno;
+use brickfs_mount::Locking;
 use fuser::{Request, RequestId};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,22 +25,26 @@ impl LockWaits {
     }
 
     /// Tracks a request until it is answered, if it may wait for a lock. Returns the caller and the reply to run it with.
-    pub fn track(&self, request: &Request, locking: &Locking, done: Reply<()>) -> (Caller, Reply<()>) {
-        let mut caller = caller(request);
-        if !locking.waits || locking.kind.is_none() {
-            return (caller, done);
+    pub fn track<R: Reply<()>>(
+        &self,
+        request: &Request,
+        locking: Option<&Locking>,
+        done: R,
+    ) -> (Caller, impl Reply<()> + use<R>) {
+        let (mut caller, id) = (caller(request), request.request_id().0);
+        let waits = locking.is_some_and(|it| it.waits && it.kind.is_some()).then(|| self.clone());
+        if let Some(waits) = &waits {
+            if caller.pid == 0 {
+                // The thread is outside the mount's PID namespace. It gets a number that no real one has.
+                caller.pid = (1 << 31) | id as u32;
+            }
+            waits.lock().insert(id, Wait { thread: caller.pid, interrupted: None });
         }
-        let (waits, id) = (self.clone(), request.request_id().0);
-        if caller.pid == 0 {
-            // The thread is outside the mount's PID namespace. It gets a number that no real one has.
-            caller.pid = (1 << 31) | id as u32;
-        }
-        self.lock().insert(id, Wait { thread: caller.pid, interrupted: None });
         let done = move |result: Result<(), Errno>| {
-            waits.lock().remove(&id);
+            waits.iter().for_each(|waits| drop(waits.lock().remove(&id)));
             done(result);
         };
-        (caller, Box::new(done))
+        (caller, done)
     }
 
     /// The thread of a request has received a signal. fuser reports it again if the request's handler was still running.

@@ -1,11 +1,11 @@
 //! fuser's replies as the closures that the file system answers into.
 
 use super::convert::{file_attr, file_type, fuse_errno};
-use crate::fs::{Item, Listing, Opened, Reply, Told};
 use brickfs_common::attr::{Attr, Kind, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
+use brickfs_mount::{Item, Listing, Opened, Told};
 use bytes::Bytes;
 use fuser::{
     FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
@@ -20,65 +20,70 @@ const STAT_BLOCK_BYTES: u32 = 4096;
 /// Longest name, in bytes.
 const NAME_MAX: u32 = 255;
 
+/// Sends the answer to a request. It runs on any thread, and does not block.
+pub trait Reply<T>: FnOnce(Result<T, Errno>) + Send + 'static {}
+
+impl<T, F: FnOnce(Result<T, Errno>) + Send + 'static> Reply<T> for F {}
+
 /// Keeps a file handle from leading to another object with the same inode number. The kernel gives the root 0.
 fn generation(ino: u64, attr: &Attr) -> Generation {
     Generation(if INodeNo(ino) == INodeNo::ROOT { 0 } else { file_handles::generation(attr.gfid).into() })
 }
 
-pub fn entry(reply: ReplyEntry) -> Reply<Told> {
-    Box::new(move |result| match result {
+pub fn entry(reply: ReplyEntry) -> impl Reply<Told> {
+    move |result: Result<Told, Errno>| match result {
         Ok(told) => reply.entry(&told.ttl, &file_attr(told.ino, &told.attr), generation(told.ino, &told.attr)),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn attr(reply: ReplyAttr) -> Reply<Told> {
-    Box::new(move |result| match result {
+pub fn attr(reply: ReplyAttr) -> impl Reply<Told> {
+    move |result: Result<Told, Errno>| match result {
         Ok(told) => reply.attr(&told.ttl, &file_attr(told.ino, &told.attr)),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn empty(reply: ReplyEmpty) -> Reply<()> {
-    Box::new(move |result| match result {
+pub fn empty(reply: ReplyEmpty) -> impl Reply<()> {
+    move |result: Result<(), Errno>| match result {
         Ok(()) => reply.ok(),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn data(reply: ReplyData) -> Reply<Bytes> {
-    Box::new(move |result| match result {
+pub fn data(reply: ReplyData) -> impl Reply<Bytes> {
+    move |result: Result<Bytes, Errno>| match result {
         Ok(data) => reply.data(&data),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn written(reply: ReplyWrite) -> Reply<u32> {
-    Box::new(move |result| match result {
+pub fn written(reply: ReplyWrite) -> impl Reply<u32> {
+    move |result: Result<u32, Errno>| match result {
         Ok(count) => reply.written(count),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn offset(reply: ReplyLseek) -> Reply<u64> {
-    Box::new(move |result| match result {
+pub fn offset(reply: ReplyLseek) -> impl Reply<u64> {
+    move |result: Result<u64, Errno>| match result {
         Ok(found) => reply.offset(found as i64),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
 /// An xattr reply of at most `size` bytes; 0 asks for the length.
-pub fn xattr(reply: ReplyXattr, size: u32) -> Reply<Bytes> {
-    Box::new(move |result| match result {
+pub fn xattr(reply: ReplyXattr, size: u32) -> impl Reply<Bytes> {
+    move |result: Result<Bytes, Errno>| match result {
         Ok(data) if size == 0 => reply.size(data.len() as u32),
         Ok(data) if data.len() > size as usize => reply.error(fuser::Errno::ERANGE),
         Ok(data) => reply.data(&data),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn space(reply: ReplyStatfs) -> Reply<StatFs> {
-    Box::new(move |result| match result {
+pub fn space(reply: ReplyStatfs) -> impl Reply<StatFs> {
+    move |result: Result<StatFs, Errno>| match result {
         Ok(s) => {
             let blocks = |bytes: u64| bytes / u64::from(STAT_BLOCK_BYTES);
             let (total, free, available) = (blocks(s.total_bytes), blocks(s.free_bytes), blocks(s.available_bytes));
@@ -86,12 +91,12 @@ pub fn space(reply: ReplyStatfs) -> Reply<StatFs> {
             reply.statfs(total, free, available, inodes, free_inodes, unit, NAME_MAX, unit);
         }
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
 /// The lock that is in the way, or F_UNLCK.
-pub fn in_the_way(reply: ReplyLock) -> Reply<Option<HeldLock>> {
-    Box::new(move |result| match result {
+pub fn in_the_way(reply: ReplyLock) -> impl Reply<Option<HeldLock>> {
+    move |result: Result<Option<HeldLock>, Errno>| match result {
         Ok(Some(lock)) => {
             let typ = match lock.kind {
                 LockKind::Shared => libc::F_RDLCK,
@@ -101,18 +106,18 @@ pub fn in_the_way(reply: ReplyLock) -> Reply<Option<HeldLock>> {
         }
         Ok(None) => reply.locked(0, LockRange::END, libc::F_UNLCK, 0),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn opened(reply: ReplyOpen, maps_direct_files: bool) -> Reply<Opened> {
-    Box::new(move |result| match result {
+pub fn opened(reply: ReplyOpen, maps_direct_files: bool) -> impl Reply<Opened> {
+    move |result: Result<Opened, Errno>| match result {
         Ok(opened) => reply.opened(FileHandle(opened.handle), open_flags(&opened, maps_direct_files)),
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
-pub fn created(reply: ReplyCreate, maps_direct_files: bool) -> Reply<(Told, Opened)> {
-    Box::new(move |result| match result {
+pub fn created(reply: ReplyCreate, maps_direct_files: bool) -> impl Reply<(Told, Opened)> {
+    move |result: Result<(Told, Opened), Errno>| match result {
         Ok((told, opened)) => {
             let attr = file_attr(told.ino, &told.attr);
             reply.created(
@@ -124,12 +129,12 @@ pub fn created(reply: ReplyCreate, maps_direct_files: bool) -> Reply<(Told, Open
             );
         }
         Err(errno) => reply.error(fuse_errno(errno)),
-    })
+    }
 }
 
 /// Appends are written through, and what the kernel caches at its own idea of the end would be wrong
 /// (PROTOCOL 31); O_DIRECT writes go side by side (7 times as many at depth 16). A reader of an appended file bypasses the
-/// page cache too (`fs::appends`), unless the kernel would then refuse it a shared mapping.
+/// page cache too (`Opened::follows_appends`), unless the kernel would then refuse it a shared mapping.
 fn open_flags(opened: &Opened, maps_direct_files: bool) -> FopenFlags {
     let keeps = if opened.keeps_pages { FopenFlags::FOPEN_KEEP_CACHE } else { FopenFlags::empty() };
     keeps

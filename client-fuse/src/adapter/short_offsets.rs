@@ -3,8 +3,8 @@
 //! A listing's offsets are 63-bit hashes. In a program without large-file support, readdir(3) fails with EOVERFLOW on those just
 //! as on large inode numbers. Each open directory therefore numbers the offsets that it hands out.
 
-use crate::fs::{Item, Listing};
 use brickfs_common::errno::Errno;
+use brickfs_mount::{Item, Listing};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -1,4 +1,4 @@
-//! The boundaries inside the brick server that `docs/architecture.md` describes and the compiler cannot enforce.
+//! The boundaries inside the brick server, the client and the mount that `docs/architecture.md` describes and the compiler cannot enforce.
 
 use crate::style::{files_with, must_be_empty, short};
 use anyhow::ensure;
@@ -7,6 +7,13 @@ use std::fs;
 const BRICK: &str = "server/src/brick/";
 /// Each of these folders may use only those before it.
 const LAYERS: [&str; 9] = ["records", "store", "jobs", "set", "volume", "lifecycle", "activity", "host", "session"];
+/// The modules of `client` and of `mount`, in the same order.
+const CLIENT_LAYERS: &str = "clock task mistakes signals types write_behind away probe options calls routing session \
+    connection grpc reconnect event_loop router stripes volume inode_search";
+const MOUNT_LAYERS: &str = "consistency promise prefetch tables kernel host backend changes state fs ops";
+/// What the mount's library leaves to its `Host`, so that the simulator can run it.
+const OUTSIDE_WORLD: [&str; 8] =
+    ["Instant::now", ".elapsed()", "SystemTime", "std::thread", "std::fs", "std::env", "rustix", "fuser"];
 /// The files that translate between "send this again" and its code in the protocols.
 const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/src/brick/set/stop.rs", "client/src/calls/retry.rs"];
 
@@ -15,7 +22,7 @@ fn sources(folder: &str) -> anyhow::Result<Vec<(String, String)>> {
     let mut sources = Vec::new();
     for path in files_with(&["rs"])? {
         let name = short(&path);
-        if name.starts_with(folder) && !name.contains("tests") && !name.contains("/sim/") {
+        if name.starts_with(folder) && !name.contains("tests") && !name.contains("sim/") {
             let text = fs::read_to_string(&path)?;
             let lines = text.lines().take_while(|line| *line != "mod tests {");
             let code: Vec<&str> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
@@ -32,7 +39,11 @@ fn words(code: &str) -> impl Iterator<Item = &str> {
 
 /// Whether the code of a module that lies `depth` levels below `brick` names a layer.
 fn uses(code: &str, depth: usize, layer: &str) -> bool {
-    ["brick::".to_owned(), "super::".repeat(depth)].iter().any(|root| {
+    uses_below("brick::", code, depth, layer)
+}
+
+fn uses_below(root: &str, code: &str, depth: usize, layer: &str) -> bool {
+    [root.to_owned(), "super::".repeat(depth)].iter().any(|root| {
         code.split(root.as_str()).skip(1).any(|rest| match rest.split_once(';') {
             Some((group, _)) if group.starts_with('{') => words(group).any(|word| word == layer),
             _ => words(rest).next() == Some(layer),
@@ -79,6 +90,31 @@ fn brick_folders_use_only_the_layers_below_them() -> anyhow::Result<()> {
         }
     }
     must_be_empty("imports from a higher layer", &wrong)
+}
+
+#[test]
+fn the_modules_of_the_client_and_the_mount_import_one_way() -> anyhow::Result<()> {
+    let mut wrong = Vec::new();
+    for (folder, layers) in [("client/src/", CLIENT_LAYERS), ("mount/src/", MOUNT_LAYERS)] {
+        for (name, code) in sources(folder)?.into_iter().filter(|(name, _)| !name.ends_with("/lib.rs")) {
+            let path: Vec<&str> =
+                name[folder.len()..].trim_end_matches(".rs").trim_end_matches("/mod").split('/').collect();
+            let mut above = words(layers).skip_while(|layer| *layer != path[0]);
+            ensure!(above.next().is_some(), "{name} is in no layer");
+            let used = above.filter(|layer| uses_below("crate::", &code, path.len(), layer));
+            wrong.extend(used.map(|layer| format!("{name} uses {layer}")));
+        }
+    }
+    must_be_empty("imports from a higher layer", &wrong)
+}
+
+#[test]
+fn the_mount_has_no_clock_thread_or_system_call() -> anyhow::Result<()> {
+    let mut wrong = Vec::new();
+    for (name, code) in sources("mount/src/")? {
+        wrong.extend(OUTSIDE_WORLD.iter().filter(|word| code.contains(*word)).map(|word| format!("{name}: {word}")));
+    }
+    must_be_empty("things to ask the Host for", &wrong)
 }
 
 #[test]

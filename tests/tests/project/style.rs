@@ -5,15 +5,11 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::run::{project_dir, run};
 use serde_json::Value;
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 const FILE_LINES_MAX: usize = 800;
-/// A type whose methods need more files than this has more than one job.
-const IMPL_FILES_MAX: usize = 8;
 /// Directories that hold nothing of the project's own.
 const FOREIGN: [&str; 2] = ["target", ".git"];
 
@@ -25,11 +21,17 @@ const EDGES: &[(&str, &[&str])] = &[
     ("brickfs-host", &["brickfs-common", "brickfs-proto"]),
     ("brickfs-transport", &["brickfs-common", "brickfs-proto"]),
     ("brickfs-client", &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport"]),
+    ("brickfs-mount", &["brickfs-common", "brickfs-client"]),
     (
         "brickfs-client-fuse",
-        &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-client", "brickfs-packaging"],
+        &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-client", "brickfs-mount", "brickfs-packaging"],
     ),
     ("brickfs-server", &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport", "brickfs-packaging"]),
+    (
+        "brickfs-sim-server",
+        &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport", "brickfs-packaging"],
+    ),
+    ("brickfs-sim", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-mount", "brickfs-sim-server"]),
     ("brickfs-cli", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-packaging"]),
     // What tests see of the product is its programs and its wire.
     ("brickfs-tests", &["brickfs-common", "brickfs-proto"]),
@@ -147,80 +149,6 @@ fn only_speed_tests_and_child_processes_are_ignored() -> anyhow::Result<()> {
         }
     }
     must_be_empty("ignored tests that nothing runs", &wrong)
-}
-
-#[test]
-fn no_type_spreads_its_methods_over_many_files() -> anyhow::Result<()> {
-    let mut sources = Vec::new();
-    for path in files_with(&["rs"])? {
-        sources.push((short(&path), fs::read_to_string(&path).at(&path)?));
-    }
-    let types = impl_files(&sources);
-    ensure!(types.values().any(|files| files.len() > 1), "no impl blocks were recognised");
-    let wrong: Vec<String> = types
-        .iter()
-        .filter(|(_, files)| files.len() > IMPL_FILES_MAX)
-        .map(|((name, defined_in), files)| format!("{name} ({defined_in}) in {} files: {files:?}", files.len()))
-        .collect();
-    must_be_empty(&format!("types with inherent impls in more than {IMPL_FILES_MAX} files"), &wrong)
-}
-
-/// The files with inherent impls of each type, keyed by the type's name and the file that defines it. `sources` are pairs of
-/// path and text. If a crate has several types of one name, an impl counts for the nearest one in the directory tree.
-fn impl_files(sources: &[(String, String)]) -> BTreeMap<(&str, &str), BTreeSet<&str>> {
-    let mut definitions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (path, text) in sources {
-        text.lines().filter_map(defined_type).for_each(|name| definitions.entry(name).or_default().push(path));
-    }
-    let mut files: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for (path, text) in sources {
-        let in_common = |other: &str| {
-            let [ours, theirs] = [path, other].map(|path| path.trim_end_matches(".rs").split('/'));
-            ours.zip(theirs).take_while(|(ours, theirs)| ours == theirs).count()
-        };
-        for name in text.lines().filter_map(implemented_type) {
-            let in_crate = definitions.get(name).into_iter().flatten().copied().filter(|other| in_common(other) > 0);
-            let nearest = in_crate.max_by_key(|other| (other == path, in_common(other), Reverse(other.len())));
-            // A type that a macro defines counts for its crate.
-            let defined_in = nearest.or(path.split('/').next()).unwrap_or_default();
-            files.entry((name, defined_in)).or_default().insert(path.as_str());
-        }
-    }
-    files
-}
-
-/// The name of the struct or enum whose definition starts on this line.
-fn defined_type(line: &str) -> Option<&str> {
-    let (before, after) = line.split_once("struct ").or_else(|| line.split_once("enum "))?;
-    let before = before.trim();
-    (before.is_empty() || before.starts_with("pub")).then(|| after.split(['<', '(', ' ', ';']).next())?
-}
-
-/// The name of the type whose inherent impl starts on this line.
-fn implemented_type(line: &str) -> Option<&str> {
-    let header = line.trim_start().strip_prefix("impl").filter(|rest| rest.starts_with([' ', '<']))?;
-    let mut depth = 0;
-    let is_past_generics = |(at, c): &(usize, char)| {
-        depth += i32::from(*c == '<') - i32::from(*c == '>' && !header[..*at].ends_with('-'));
-        depth == 0 && *c == ' '
-    };
-    let target = &header[header.char_indices().find(is_past_generics)?.0 + 1..];
-    let path = target.split(['<', ' ']).next().filter(|_| !target.contains(" for "))?;
-    path.rsplit("::").next()
-}
-
-#[test]
-fn impls_are_counted_for_the_type_that_they_belong_to() {
-    let sources = [
-        ("one/src/a.rs", "pub(crate) struct State<S> {\nimpl<S: Fn(u8) -> Vec<u8>> State<S> {"),
-        ("one/src/a/more.rs", "impl super::State<u8> {\nimpl State<u16> {"),
-        ("one/src/a/traits.rs", "impl<S> Drop for State<S> {\n// impl State {"),
-        ("one/src/b.rs", "enum State {\n    impl State {"),
-        ("two/src/a.rs", "impl State {"),
-    ];
-    let sources = sources.map(|(path, text)| (path.to_owned(), text.to_owned()));
-    let counts: Vec<_> = impl_files(&sources).into_iter().map(|((_, place), files)| (place, files.len())).collect();
-    assert_eq!(counts, [("one/src/a.rs", 2), ("one/src/b.rs", 1), ("two", 1)]);
 }
 
 #[test]

@@ -1,0 +1,491 @@
+//! Decodes each FUSE request, and starts its operation.
+
+use super::convert::{caller, checked_caller, creator, fuse_errno, set_time};
+use super::{Mount, replies};
+use brickfs_common::attr::{Kind, SetAttr};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Making, RenameFlags};
+use brickfs_common::locks::{LockKind, LockRange};
+use brickfs_mount::{Creating, End, Locking, Writing};
+use bytes::Bytes;
+use fuser::{
+    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Forget, INodeNo, IoctlFlags, KernelConfig,
+    LockOwner, OpenFlags, Owner, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
+    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request,
+    RequestId, StatxMask, TimeOrNow,
+};
+use std::ffi::OsStr;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::time::SystemTime;
+
+fn bytes(text: &OsStr) -> Bytes {
+    Bytes::copy_from_slice(text.as_bytes())
+}
+
+fn locking(
+    (ino, fh, owner): (INodeNo, FileHandle, LockOwner),
+    (first, last): (u64, u64),
+    typ: i32,
+    pid: u32,
+    waits: bool,
+) -> Result<Locking, Errno> {
+    let kind = match typ {
+        libc::F_RDLCK => Some(LockKind::Shared),
+        libc::F_WRLCK => Some(LockKind::Exclusive),
+        libc::F_UNLCK => None,
+        _ => return Err(Errno::EINVAL),
+    };
+    let range = LockRange::new(first, last)?;
+    Ok(Locking { ino: ino.0, handle: fh.0, owner: owner.0, range, kind, pid, waits })
+}
+
+impl Filesystem for Mount {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        self.negotiate(config);
+        Ok(())
+    }
+
+    fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let (caller, name, handles) = (caller(req), bytes(name), self.file_handles.clone());
+        self.run(replies::entry(reply), async move |fs| match handles {
+            Some(handles) => handles.look_up(caller, (parent.0, &name)).await,
+            None => fs.look_up(caller, (parent.0, &name)).await,
+        });
+    }
+
+    fn interrupt(&self, _req: &Request, request_id: RequestId) -> Result<(), fuser::Errno> {
+        self.lock_waits.interrupt(request_id);
+        // This thread may have left the sessions to read the interrupt.
+        self.shifts.serve_sessions();
+        Ok(())
+    }
+
+    fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
+        self.fs.forget(ino.0, nlookup);
+        self.shifts.end_request();
+    }
+
+    fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
+        nodes.iter().for_each(|node| self.fs.forget(node.ino().0, node.nlookup()));
+        self.shifts.end_request();
+    }
+
+    fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        let caller = caller(req);
+        self.run(replies::attr(reply), async move |fs| fs.get_attr(caller, ino.0).await);
+    }
+
+    /// The kernel then uses `getattr`. fuser's default does the same, but logs a warning.
+    fn statx(
+        &self,
+        _req: &Request,
+        _ino: INodeNo,
+        _fh: Option<FileHandle>,
+        _flags: u32,
+        _mask: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        reply.error(fuser::Errno::ENOSYS);
+        self.shifts.end_request();
+    }
+
+    fn setattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        mode: Option<u32>,
+        uid: Option<u32>,
+        gid: Option<u32>,
+        size: Option<u64>,
+        atime: Option<TimeOrNow>,
+        mtime: Option<TimeOrNow>,
+        _ctime: Option<SystemTime>,
+        fh: Option<FileHandle>,
+        _crtime: Option<SystemTime>,
+        _chgtime: Option<SystemTime>,
+        _bkuptime: Option<SystemTime>,
+        _flags: Option<BsdFileFlags>,
+        kill_suid_gid: bool,
+        reply: ReplyAttr,
+    ) {
+        let set = SetAttr {
+            perm: mode.map(|mode| mode & 0o7777),
+            uid,
+            gid,
+            size,
+            atime: atime.map(set_time),
+            mtime: mtime.map(set_time),
+            kill_suidgid: size.is_some() && kill_suid_gid,
+        };
+        let (caller, handle) = (checked_caller(req), fh.map(|fh| fh.0));
+        self.run(replies::attr(reply), async move |fs| fs.set_attr(caller, (ino.0, handle), set).await);
+    }
+
+    fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
+        let caller = caller(req);
+        self.run(replies::data(reply), async move |fs| fs.read_link(caller, ino.0).await);
+    }
+
+    fn mknod(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        rdev: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let (caller, name) = (creator(req, owner), bytes(name));
+        self.run(replies::entry(reply), async move |fs| {
+            let making = match Kind::from_mode(mode).ok_or(Errno::EINVAL)? {
+                Kind::File => Making::File { open: false, exclusive: true, truncate: false },
+                kind => Making::Record(kind, rdev),
+            };
+            fs.make(caller, (parent.0, &name), (making, mode & 0o7777, umask)).await
+        });
+    }
+
+    fn mkdir(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        owner: Owner,
+        reply: ReplyEntry,
+    ) {
+        let (caller, name, making) = (creator(req, owner), bytes(name), (Making::Directory, mode & 0o7777, umask));
+        self.run(replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), making).await);
+    }
+
+    fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let (caller, name) = (caller(req), bytes(name));
+        self.run(replies::empty(reply), async move |fs| fs.unlink(caller, (parent.0, &name)).await);
+    }
+
+    fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let (caller, name) = (caller(req), bytes(name));
+        self.run(replies::empty(reply), async move |fs| fs.rmdir(caller, (parent.0, &name)).await);
+    }
+
+    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+        let (caller, name, making) = (creator(req, owner), bytes(name), Making::Symlink(bytes(target.as_os_str())));
+        self.run(replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), (making, 0o777, 0)).await);
+    }
+
+    fn rename(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        newparent: INodeNo,
+        newname: &OsStr,
+        flags: fuser::RenameFlags,
+        whiteout_owner: Option<Owner>,
+        reply: ReplyEmpty,
+    ) {
+        let caller = whiteout_owner.map_or_else(|| caller(req), |owner| creator(req, owner));
+        let (old, new) = (bytes(name), bytes(newname));
+        self.run(replies::empty(reply), async move |fs| {
+            fs.rename(caller, (parent.0, &old), (newparent.0, &new), RenameFlags::from_bits(flags.bits())?).await
+        });
+    }
+
+    fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        let (caller, name) = (caller(req), bytes(newname));
+        self.run(replies::entry(reply), async move |fs| fs.link(caller, ino.0, (newparent.0, &name)).await);
+    }
+
+    fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
+        let (caller, flags) = (caller(req), flags.0 | self.added_open_flags);
+        self.run(replies::opened(reply, self.maps_direct_files), async move |fs| fs.open(caller, ino.0, flags).await);
+    }
+
+    fn create(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let creating = Creating { parent: parent.0, perm: mode & 0o7777, umask, flags: flags | self.added_open_flags };
+        let (caller, name, done) = (creator(req, owner), bytes(name), replies::created(reply, self.maps_direct_files));
+        self.run(done, async move |fs| fs.create(caller, &name, creating).await);
+    }
+
+    fn tmpfile(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        mode: u32,
+        umask: u32,
+        flags: i32,
+        _kill_suid_gid: bool,
+        owner: Owner,
+        reply: ReplyCreate,
+    ) {
+        let creating = Creating { parent: parent.0, perm: mode & 0o7777, umask, flags: flags | self.added_open_flags };
+        let (caller, done) = (creator(req, owner), replies::created(reply, self.maps_direct_files));
+        self.run(done, async move |fs| fs.create_unnamed(caller, creating).await);
+    }
+
+    fn read(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        size: u32,
+        _flags: OpenFlags,
+        lock_owner: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let (caller, file, at, done) = (caller(req), (ino.0, fh.0), (offset, size), replies::data(reply));
+        // The kernel names a lock owner only in reads that bypass the page cache.
+        match lock_owner {
+            Some(_) => self.run(done, async move |fs| fs.read_uncached(caller, file, at).await),
+            None => self.run(done, async move |fs| fs.read_pages(caller, file, at).await),
+        }
+    }
+
+    fn write(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        data: &[u8],
+        write_flags: fuser::WriteFlags,
+        flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        reply: ReplyWrite,
+    ) {
+        let kill_priv = write_flags.contains(fuser::WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        let is_writeback = write_flags.contains(fuser::WriteFlags::FUSE_WRITE_CACHE);
+        let is_append = !is_writeback && flags.0 & libc::O_APPEND != 0;
+        let (caller, data, is_sync) = (caller(req), Bytes::copy_from_slice(data), flags.0 & libc::O_DSYNC != 0);
+        let writing = Writing { ino: ino.0, handle: fh.0, offset, data, kill_priv, is_writeback, is_append, is_sync };
+        self.run(replies::written(reply), async move |fs| fs.write(caller, writing).await);
+    }
+
+    fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
+        let caller = caller(req);
+        self.run(replies::empty(reply), async move |fs| fs.flush(caller, (ino.0, fh.0), lock_owner.0).await);
+    }
+
+    fn getlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        reply: ReplyLock,
+    ) {
+        let (caller, locking) = (caller(req), locking((ino, fh, lock_owner), (start, end), typ, pid, false));
+        self.run(replies::in_the_way(reply), async move |fs| fs.test_lock(caller, locking?).await);
+    }
+
+    fn setlk(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        start: u64,
+        end: u64,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let locking = locking((ino, fh, lock_owner), (start, end), typ, pid, sleep);
+        let (caller, done) = self.lock_waits.track(req, locking.as_ref().ok(), replies::empty(reply));
+        self.run(done, async move |fs| fs.set_lock(caller, locking?).await);
+    }
+
+    fn flock(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        lock_owner: LockOwner,
+        typ: i32,
+        pid: u32,
+        sleep: bool,
+        reply: ReplyEmpty,
+    ) {
+        let locking = locking((ino, fh, lock_owner), (0, LockRange::END), typ, pid, sleep);
+        let (caller, done) = self.lock_waits.track(req, locking.as_ref().ok(), replies::empty(reply));
+        self.run(done, async move |fs| fs.flock(caller, locking?).await);
+    }
+
+    fn release(
+        &self,
+        _req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        _flags: OpenFlags,
+        _lock_owner: Option<LockOwner>,
+        _flush: bool,
+        reply: ReplyEmpty,
+    ) {
+        // Nobody waits for it: the kernel sends it in the background.
+        reply.ok();
+        self.run(drop, async move |fs| {
+            fs.release(ino.0, fh.0).await;
+            Ok(())
+        });
+    }
+
+    fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        let caller = caller(req);
+        self.run(replies::empty(reply), async move |fs| fs.fsync(caller, (ino.0, fh.0), datasync).await);
+    }
+
+    fn opendir(&self, req: &Request, ino: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
+        match self.fs.open_dir(ino.0) {
+            Ok(handle) => {
+                self.file_handles.iter().for_each(|handles| handles.note_open_dir(req.pid(), ino.0, flags.0, handle));
+                reply.opened(FileHandle(handle), FopenFlags::empty());
+            }
+            Err(errno) => reply.error(fuse_errno(errno)),
+        }
+        self.shifts.end_request();
+    }
+
+    fn readdir(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        self.list(req, fh, (offset, false), Box::new(replies::Names(reply)));
+    }
+
+    fn readdirplus(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+        self.list(req, fh, (offset, true), Box::new(replies::NamesPlus(reply)));
+    }
+
+    fn releasedir(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
+        reply.ok();
+        if let Some(offsets) = &self.short_offsets {
+            offsets.release(fh.0);
+        }
+        self.fs.release_dir(fh.0);
+        self.shifts.end_request();
+    }
+
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        let caller = caller(req);
+        self.run(replies::empty(reply), async move |fs| fs.fsync_dir(caller, ino.0, datasync).await);
+    }
+
+    fn syncfs(&self, req: &Request, _ino: INodeNo, reply: ReplyEmpty) {
+        let caller = caller(req);
+        self.run(replies::empty(reply), async move |fs| fs.sync_all(caller).await);
+    }
+
+    fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
+        let caller = caller(req);
+        self.run(replies::space(reply), async move |fs| fs.stat_fs(caller, ino.0).await);
+    }
+
+    fn setxattr(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        value: &[u8],
+        flags: i32,
+        _position: u32,
+        reply: ReplyEmpty,
+    ) {
+        let (caller, name, value) = (checked_caller(req), bytes(name), (Bytes::copy_from_slice(value), flags as u32));
+        self.run(replies::empty(reply), async move |fs| fs.set_xattr(caller, ino.0, name, Some(value)).await);
+    }
+
+    fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let (caller, name) = (caller(req), bytes(name));
+        self.run(replies::xattr(reply, size), async move |fs| fs.get_xattr(caller, ino.0, name).await);
+    }
+
+    fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        let caller = checked_caller(req);
+        self.run(replies::xattr(reply, size), async move |fs| fs.list_xattr(caller, ino.0).await);
+    }
+
+    fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
+        let (caller, name) = (checked_caller(req), bytes(name));
+        self.run(replies::empty(reply), async move |fs| fs.set_xattr(caller, ino.0, name, None).await);
+    }
+
+    fn fallocate(
+        &self,
+        req: &Request,
+        ino: INodeNo,
+        fh: FileHandle,
+        offset: u64,
+        length: u64,
+        mode: i32,
+        reply: ReplyEmpty,
+    ) {
+        let (caller, file) = (caller(req), (ino.0, fh.0));
+        self.run(replies::empty(reply), async move |fs| fs.fallocate(caller, file, (offset, length), mode).await);
+    }
+
+    fn copy_file_range(
+        &self,
+        req: &Request,
+        ino_in: INodeNo,
+        fh_in: FileHandle,
+        offset_in: u64,
+        ino_out: INodeNo,
+        fh_out: FileHandle,
+        offset_out: u64,
+        len: u64,
+        flags: CopyFileRangeFlags,
+        reply: ReplyWrite,
+    ) {
+        let from = End { ino: ino_in.0, handle: fh_in.0, offset: offset_in };
+        let (caller, to) = (caller(req), End { ino: ino_out.0, handle: fh_out.0, offset: offset_out });
+        self.run(replies::written(reply), async move |fs| {
+            if flags.is_empty() { fs.copy_range(caller, from, to, len).await } else { Err(Errno::EINVAL) }
+        });
+    }
+
+    fn ioctl(
+        &self,
+        req: &Request,
+        _ino: INodeNo,
+        _fh: FileHandle,
+        _flags: IoctlFlags,
+        cmd: u32,
+        _in_data: &[u8],
+        _out_size: u32,
+        reply: ReplyIoctl,
+    ) {
+        let (caller, is_flush) = (caller(req), cmd == brickfs_client::FLUSH_IOCTL);
+        let answer = move |losses: Result<u64, Errno>| match losses {
+            Ok(losses) => reply.ioctl(i32::try_from(losses).unwrap_or(i32::MAX), &[]),
+            Err(errno) => reply.error(fuse_errno(errno)),
+        };
+        self.run(
+            answer,
+            async move |fs| if is_flush { fs.flush_and_count_losses(caller).await } else { Err(Errno(libc::ENOTTY)) },
+        );
+    }
+
+    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
+        let caller = caller(req);
+        self.run(replies::offset(reply), async move |fs| fs.seek(caller, (ino.0, fh.0), (offset, whence)).await);
+    }
+}

@@ -1,0 +1,118 @@
+//! Which calls report the changes that fail or are lost after their programs were told of success. As for a local disk,
+//! every descriptor reports an error once.
+//!
+//! | Event | Reported by |
+//! |---|---|
+//! | a queued change fails | the next write, fsync or close of each descriptor with queued changes (`WriteQueues`), and syncfs |
+//! | a file's changes are lost | an fsync of each open descriptor, a close of one that wrote, or else a later descriptor's fsync |
+//! | any change is lost | syncfs |
+//! | a file's locks are lost | all I/O through its open descriptors |
+
+use brickfs_client::mistakes::Mistake;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use std::collections::{HashMap, HashSet};
+
+/// Most files whose loss waits for a later descriptor.
+const UNREPORTED_MAX: usize = 1 << 14;
+
+struct Descriptor {
+    file: Gfid,
+    has_lost_locks: bool,
+    /// A loss to report, and whether this descriptor made a lost change.
+    loss: Option<bool>,
+}
+
+/// See the module.
+#[derive(Default)]
+pub struct Reports {
+    descriptors: HashMap<u64, Descriptor>,
+    /// The files whose loss no fsync has reported.
+    unreported: HashSet<Gfid>,
+    /// For syncfs: the latest failure, the number of all, and the number of those that were reported.
+    error: Option<Errno>,
+    failures: u64,
+    reported: u64,
+}
+
+fn fail_if(is_failed: bool) -> Result<(), Errno> {
+    if is_failed { Err(Errno::EIO) } else { Ok(()) }
+}
+
+impl Reports {
+    pub fn open(&mut self, handle: u64, file: Gfid) {
+        self.descriptors.insert(handle, Descriptor { file, has_lost_locks: false, loss: None });
+    }
+
+    pub fn release(&mut self, handle: u64) {
+        self.descriptors.remove(&handle);
+    }
+
+    pub fn lose_locks(&mut self, file: Gfid) {
+        self.descriptors.values_mut().filter(|it| it.file == file).for_each(|it| it.has_lost_locks = true);
+    }
+
+    pub fn check_descriptor(&self, handle: u64) -> Result<(), Errno> {
+        fail_if(self.descriptors.get(&handle).is_some_and(|it| it.has_lost_locks))
+    }
+
+    /// The changes that `writers` made to a file are lost.
+    pub fn lose_changes(&mut self, file: Gfid, writers: &[u64]) {
+        if Mistake::HidesPowerLoss.is_planted() {
+            return;
+        }
+        for (handle, descriptor) in self.descriptors.iter_mut().filter(|(_, it)| it.file == file) {
+            *descriptor.loss.get_or_insert_default() |= writers.contains(handle);
+        }
+        if self.unreported.len() < UNREPORTED_MAX {
+            self.unreported.insert(file);
+        }
+    }
+
+    /// The result of an fsync that the servers have completed.
+    pub fn end_fsync(&mut self, file: Gfid, handle: u64) -> Result<(), Errno> {
+        let own = self.descriptors.get_mut(&handle).and_then(|it| it.loss.take());
+        fail_if(self.unreported.remove(&file) | own.is_some())
+    }
+
+    pub fn end_close(&self, handle: u64) -> Result<(), Errno> {
+        fail_if(self.descriptors.get(&handle).is_some_and(|it| it.loss == Some(true)))
+    }
+
+    /// Records a failure for syncfs.
+    pub fn fail_mount(&mut self, errno: Errno) {
+        (self.error, self.failures) = (Some(errno), self.failures + 1);
+    }
+
+    pub fn reported_failures(&self) -> u64 {
+        self.reported
+    }
+
+    /// A failure goes to every syncfs that began before it was reported.
+    pub fn end_syncfs(&mut self, reported_before: u64) -> Result<(), Errno> {
+        self.reported = self.failures;
+        self.error.filter(|_| self.failures > reported_before).map_or(Ok(()), Err)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_descriptor_reports_a_loss_once() {
+        let (mut reports, file, eio) = (Reports::default(), Gfid([7; 16]), Err(Errno::EIO));
+        let (writer, closer, reader, later) = (1, 2, 3, 4);
+        [writer, closer, reader].into_iter().for_each(|handle| reports.open(handle, file));
+        reports.lose_changes(file, &[writer, closer]);
+        reports.open(later, file);
+        assert_eq!((reports.end_close(closer), reports.end_close(closer)), (eio, eio), "a duplicate, then itself");
+        assert_eq!(reports.end_close(reader), Ok(()), "it wrote nothing");
+        for handle in [later, writer, reader] {
+            assert_eq!((reports.end_fsync(file, handle), reports.end_fsync(file, handle)), (eio, Ok(())));
+        }
+        reports.lose_changes(file, &[writer]);
+        reports.release(writer);
+        assert_eq!(reports.end_close(writer), Ok(()));
+    }
+}

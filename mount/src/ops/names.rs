@@ -1,0 +1,226 @@
+//! Lookup, create, link, unlink, rmdir and rename.
+//!
+//! The object's home runs unlink, rmdir and rename, so these are sent there if it is known. After a rename, the home may
+//! differ from the set that stores the name.
+
+use crate::changes::{Operation, Origin};
+use crate::fs::Fs;
+use crate::kernel::Told;
+use crate::prefetch::Action;
+use crate::promise::wait_for;
+use crate::state::{Answered, plain_open};
+use crate::tables::object_of;
+use brickfs_client::volume::Caller;
+use brickfs_common::attr::{Attr, Kind};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Fop, Making, ObjectRef, RenameFlags};
+use brickfs_common::name::Name;
+use futures::future::join;
+use std::sync::Arc;
+
+/// How often one lookup starts again because its object was gone before it could be pinned.
+const PIN_TRIES: u32 = 100;
+
+impl Fs {
+    /// Finds the object of a name.
+    pub async fn look_up(self: &Arc<Self>, caller: Caller, (parent, name): (u64, &[u8])) -> Result<Told, Errno> {
+        let (directory, wire_name) = self.named(parent, name)?;
+        let cached = self.consult(None, &Fop::Lookup { parent: directory, name: wire_name }).await;
+        let is_miss = cached.is_none();
+        // The program's own request goes out before any prefetch.
+        let prefetch = async { self.observe(caller, (Action::Lookup, directory), is_miss) };
+        join(self.find(caller, (parent, name), cached), prefetch).await.0
+    }
+
+    async fn find(
+        self: &Arc<Self>,
+        caller: Caller,
+        (parent, name): (u64, &[u8]),
+        mut cached: Option<Answered>,
+    ) -> Result<Told, Errno> {
+        let mut tries = PIN_TRIES;
+        loop {
+            let mut found = match cached.take() {
+                Some(found) => found,
+                None => self.send_lookup(caller, (parent, name)).await?,
+            };
+            let attr = found.reply.attr.as_ref();
+            let (moved, pinned) = self.with(|state| {
+                let may_pin =
+                    |attr: &&Attr| attr.kind == Kind::Symlink || attr.kind == Kind::File && state.holds.has_room();
+                let pinned = attr.filter(|_| state.pins.is_retrying(caller.pid)).filter(may_pin).cloned();
+                (state.after_moved_dirs(caller.pid, parent, attr), pinned)
+            });
+            wait_for(moved).await;
+            if let Some(attr) = pinned {
+                match Box::pin(self.pin(caller, attr)).await {
+                    Ok(newer) => found = newer.unwrap_or(found),
+                    Err(Errno::ESTALE | Errno::ENOENT) if tries > 0 => {
+                        tries -= 1;
+                        continue;
+                    }
+                    Err(errno @ (Errno::EINTR | Errno::EIO)) => return Err(errno),
+                    // A client with `--squash-root` may look up a file that it may not open.
+                    Err(_) => {}
+                }
+            }
+            return self.enter(caller, (parent, name), found).await;
+        }
+    }
+
+    /// Asks the servers for a name. If programs open what they look up in the directory, the request opens the file too.
+    async fn send_lookup(self: &Arc<Self>, caller: Caller, (parent, name): (u64, &[u8])) -> Result<Answered, Errno> {
+        let (directory, name) = self.named(parent, name)?;
+        let reply = self.with(|state| {
+            let (wants_content, name) = (state.opens_for_reading && state.tables.may_fetch_ahead(parent), name.clone());
+            let fop = match state.tables.expects_open(parent) && state.holds.has_room() {
+                true => Fop::LookupOpen { parent: directory, name, wants_content },
+                false => Fop::Lookup { parent: directory, name },
+            };
+            state.call(caller, fop)
+        });
+        let found = reply.await?;
+        self.with(|state| {
+            state.hold_ahead(&found);
+            state.keep_content(caller, &found);
+            state.learn(found.reply.parent.as_ref(), found.asked);
+            let Some(attr) = &found.reply.attr else { return };
+            if attr.kind == Kind::File {
+                state.tables.found_file(parent, attr.gfid);
+            }
+            // Only an object's home grants a lease on it. So the lookup is repeated there, in the background.
+            let is_elsewhere = found.reply.answered_by.is_some_and(|set| set != attr.home);
+            if is_elsewhere && found.asked.lease.is_none() && state.tables.cache().has_terms() {
+                let lookup = Fop::Lookup { parent: directory, name };
+                drop(state.call_from(Origin::Direct(None), Some(attr.home), caller.unattended(), lookup));
+            }
+        });
+        Ok(found)
+    }
+
+    /// Pins a file or a symbolic link (`tables::pins`). Returns a file's newer attributes.
+    async fn pin(self: &Arc<Self>, caller: Caller, attr: Attr) -> Result<Option<Answered>, Errno> {
+        let (object, is_file) = (object_of(&attr), attr.kind == Kind::File);
+        let answered = self.call(caller, if is_file { plain_open(object) } else { Fop::ReadLink { object } }).await?;
+        answered.reply.result.clone()?;
+        Ok(self.with(|state| {
+            let (target, newer) =
+                if is_file { (None, Some(answered)) } else { (Some(answered.data().unwrap_or_default()), None) };
+            newer.iter().for_each(|opened| state.hold_with_entry(object, opened));
+            let now = state.now();
+            state.pins.add(attr, target, now);
+            state.expire_pins(now);
+            newer
+        }))
+    }
+
+    /// Gives the kernel the object that a name has led to, with newer attributes if those in the reply will not do.
+    pub(super) async fn enter(
+        self: &Arc<Self>,
+        caller: Caller,
+        name: (u64, &[u8]),
+        found: Answered,
+    ) -> Result<Told, Errno> {
+        let (attr, asked) = (found.attr()?, found.asked);
+        let told = match self.with(|state| state.may_enter(attr, asked).then(|| state.enter(name, attr, asked))) {
+            Some(told) => told,
+            None => {
+                self.barrier(caller, Operation::Lookup(self.with(|state| state.tables.ino(&attr.gfid)))).await?;
+                let newer = self.call(caller, Fop::GetAttr { object: object_of(attr) }).await?;
+                newer.attr().map(|attr| self.with(|state| state.enter(name, attr, newer.asked)))?
+            }
+        };
+        wait_for(self.with(|state| state.after_drops(told.ino))).await;
+        Ok(told)
+    }
+
+    /// Creates a file, a directory, a symbolic link or a special file, with a mode and a umask.
+    pub async fn make(
+        self: &Arc<Self>,
+        caller: Caller,
+        name: (u64, &[u8]),
+        making: (Making, u32, u32),
+    ) -> Result<Told, Errno> {
+        let made = self.send_make(caller, name, making).await?;
+        self.enter(caller, name, made).await
+    }
+
+    pub(super) async fn send_make(
+        self: &Arc<Self>,
+        caller: Caller,
+        (parent, name): (u64, &[u8]),
+        (making, perm, umask): (Making, u32, u32),
+    ) -> Result<Answered, Errno> {
+        let (parent, name) = self.named(parent, name)?;
+        let made = self.call(caller, Fop::Make { parent, name, making, perm, umask }).await?;
+        self.with(|state| state.learn(made.reply.parent.as_ref(), made.asked));
+        Ok(made)
+    }
+
+    /// Gives a file another name.
+    pub async fn link(self: &Arc<Self>, caller: Caller, ino: u64, name: (u64, &[u8])) -> Result<Told, Errno> {
+        self.barrier(caller, Operation::Link(ino)).await?;
+        let (object, (new_parent, new_name)) = (self.object(ino)?, self.named(name.0, name.1)?);
+        let linked = self.change(caller, (ino, None), Fop::Link { object, new_parent, new_name }).await?;
+        self.with(|state| state.learn(linked.reply.parent.as_ref(), linked.asked));
+        self.enter(caller, name, linked).await
+    }
+
+    /// Removes a name of anything but a directory.
+    pub async fn unlink(self: &Arc<Self>, caller: Caller, name: (u64, &[u8])) -> Result<(), Errno> {
+        self.remove(caller, name, |parent, name| Fop::Unlink { parent, name }).await
+    }
+
+    /// Removes an empty directory.
+    pub async fn rmdir(self: &Arc<Self>, caller: Caller, name: (u64, &[u8])) -> Result<(), Errno> {
+        self.remove(caller, name, |parent, name| Fop::Rmdir { parent, name }).await
+    }
+
+    async fn remove(
+        self: &Arc<Self>,
+        caller: Caller,
+        (parent, name): (u64, &[u8]),
+        fop: fn(ObjectRef, Name) -> Fop,
+    ) -> Result<(), Errno> {
+        let (directory, wire_name) = self.named(parent, name)?;
+        let (key, target, reply) = self.with(|state| {
+            let key = state.tables.key(parent, name);
+            let (target, home) = state.begin_removal(key);
+            (key, target, state.call_from(Origin::Direct(None), home, caller, fop(directory, wire_name)))
+        });
+        let removed = reply.await?;
+        self.with(|state| state.end_removal(key, target, &removed));
+        removed.done()
+    }
+
+    /// Renames.
+    pub async fn rename(
+        self: &Arc<Self>,
+        caller: Caller,
+        old: (u64, &[u8]),
+        new: (u64, &[u8]),
+        flags: RenameFlags,
+    ) -> Result<(), Errno> {
+        let ((parent, name), (new_parent, new_name)) = (self.named(old.0, old.1)?, self.named(new.0, new.1)?);
+        let (keys, known) = self.with(|state| {
+            let keys = [old, new].map(|(parent, name)| state.tables.key(parent, name));
+            (keys, keys.map(|key| state.tables.find(key)))
+        });
+        self.barrier(caller, Operation::Rename(known)).await?;
+        let reply = self.with(|state| {
+            let home = state.begin_rename(keys);
+            state.call_from(
+                Origin::Direct(None),
+                home,
+                caller,
+                Fop::Rename { parent, name, new_parent, new_name, flags },
+            )
+        });
+        let renamed = reply.await?;
+        self.with(|state| {
+            state.end_rename(keys, flags.exchange, &renamed);
+            keys.into_iter().zip([old.1, new.1]).for_each(|(key, name)| state.tables.spell(key, name));
+        });
+        renamed.done()
+    }
+}

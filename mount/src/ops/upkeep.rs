@@ -1,0 +1,81 @@
+//! What a mount does apart from programs' requests: reference counts, ticks, lease events and unmounting.
+
+use crate::changes::Operation;
+use crate::fs::Fs;
+use crate::tables::pins;
+use brickfs_client::volume::Caller;
+use brickfs_common::fop::{Fop, FopReply, ObjectRef};
+use brickfs_common::ids::SetId;
+use brickfs_common::leases::LeaseEvent;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A thread that has waited this long for writes is checked for a fatal signal.
+const PATIENCE: Duration = Duration::from_millis(200);
+
+impl Fs {
+    /// Limits inode numbers to 32 bits. To be called before the kernel's first request.
+    pub fn use_32_bit_inodes(self: &Arc<Self>) {
+        self.with(|state| state.tables.use_32_bit_inodes());
+    }
+
+    /// Counts a lookup of an object that the kernel reaches by a file handle. Returns its inode number.
+    pub fn count_lookup(self: &Arc<Self>, object: ObjectRef) -> u64 {
+        self.with(|state| state.tables.enter_bare(object))
+    }
+
+    /// The kernel forgets `count` lookups of an inode.
+    pub fn forget(self: &Arc<Self>, ino: u64, count: u64) {
+        if self.with(|state| state.forget(ino, count)) {
+            self.host.release_memory();
+        }
+    }
+
+    /// Applies a new term or a recall. It does not wait for the kernel.
+    pub(crate) fn handle_lease_event(self: &Arc<Self>, event: &LeaseEvent) {
+        self.with(|state| state.handle_lease_event(event));
+    }
+
+    /// Runs several times a second.
+    pub(crate) fn tick(self: &Arc<Self>, now: Instant) {
+        self.with(|state| state.tick(now));
+        self.watch_locks(now);
+        let Some(before) = now.checked_sub(PATIENCE) else { return };
+        let mut killed = self.with(|state| state.changes.waiting_threads(before));
+        killed.retain(|pid| self.host.is_killed(*pid));
+        if !killed.is_empty() {
+            self.with(|state| state.changes.interrupt(&killed));
+        }
+    }
+
+    /// The first step of unmounting: waits for the writes that killed programs have left. It calls `progress` for each file.
+    pub async fn finish_writes(self: &Arc<Self>, progress: impl Fn()) {
+        self.with(|state| state.send_deferred());
+        let waits: FuturesUnordered<_> =
+            self.with(|state| state.barrier(Operation::FlushMount, 0)).into_iter().collect();
+        waits.map(|_| progress()).for_each(ready).await;
+    }
+
+    /// The second step: releases the files that are still held open. A brick would otherwise keep them for a lease, even if
+    /// they are removed.
+    pub async fn release_held(self: &Arc<Self>, progress: impl Fn()) {
+        self.with(|state| state.expire_pins(state.now() + pins::WINDOW));
+        let held = self.with(|state| state.holds.take_idle()).into_iter();
+        let each = held.flat_map(|(object, count)| (0..count).map(move |_| Fop::Release { object }));
+        let releases: FuturesUnordered<_> = each.map(|fop| self.call_uncached(None, Caller::default(), fop)).collect();
+        releases.map(|_| progress()).for_each(ready).await;
+    }
+
+    /// The sizes of the mount's tables, for the log and for tests.
+    pub fn counts(self: &Arc<Self>) -> Vec<(&'static str, usize)> {
+        self.with(|state| state.counts())
+    }
+
+    /// The cache's reply to a request, after a renewal if it needs one. Tests use this to see what is leased.
+    pub async fn cached_reply(self: &Arc<Self>, set: Option<SetId>, fop: &Fop) -> Option<FopReply> {
+        self.consult(set, fop).await.map(|found| found.reply)
+    }
+}

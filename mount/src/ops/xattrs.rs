@@ -1,0 +1,78 @@
+//! Extended attributes.
+
+use crate::changes::Operation;
+use crate::fs::Fs;
+use crate::kernel::UNKNOWN_ID;
+use crate::tables::xattr_names::{ACCESS_ACL, CAPABILITY};
+use brickfs_client::volume::Caller;
+use brickfs_common::attr::{Kind, SetAttr};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::Fop;
+use bytes::Bytes;
+use std::sync::Arc;
+
+impl Fs {
+    /// The value of an extended attribute.
+    pub async fn get_xattr(self: &Arc<Self>, caller: Caller, ino: u64, name: Bytes) -> Result<Bytes, Errno> {
+        let object = self.object(ino)?;
+        // The kernel asks for the capability before each write and each change of the owner.
+        let is_absent = name == CAPABILITY
+            && self.with(|state| {
+                state.copy_ups.clear(object.gfid);
+                state.tables.just_made(ino, state.now()).is_some_and(|attr| !attr.has_capability)
+            });
+        if is_absent {
+            return Err(Errno::ENODATA);
+        }
+        self.barrier(caller, Operation::GetXattr(ino, &name)).await?;
+        self.fetch(caller, Fop::GetXattr { object, name }).await?.data()
+    }
+
+    /// The names of all extended attributes, each followed by a NUL. As on ext4, only root sees those of `trusted`.
+    pub async fn list_xattr(self: &Arc<Self>, caller: Caller, ino: u64) -> Result<Bytes, Errno> {
+        self.barrier(caller, Operation::ListXattr(ino)).await?;
+        let names = self.fetch(caller, Fop::ListXattr { object: self.object(ino)? }).await?.data()?;
+        let each = names.split_inclusive(|byte| *byte == 0);
+        Ok(each.filter(|name| caller.uid == 0 || !name.starts_with(b"trusted.")).flatten().copied().collect())
+    }
+
+    /// Sets an extended attribute to a value with the flags of setxattr(2), or removes it.
+    pub async fn set_xattr(
+        self: &Arc<Self>,
+        caller: Caller,
+        ino: u64,
+        name: Bytes,
+        value: Option<(Bytes, u32)>,
+    ) -> Result<(), Errno> {
+        if name == ACCESS_ACL && value.is_some() {
+            self.drop_foreign_setgid(caller, ino).await?;
+        }
+        self.barrier(caller, Operation::SetXattr(ino, &name)).await?;
+        let object = self.object(ino)?;
+        let fop = match value {
+            Some((value, flags)) => Fop::SetXattr { object, name, value, flags },
+            None => Fop::RemoveXattr { object, name },
+        };
+        self.change(caller, (ino, None), fop).await?.done()
+    }
+
+    /// Like a chmod, setting an ACL clears setgid if the caller is not in the file's group. The kernel leaves that to FUSE.
+    async fn drop_foreign_setgid(self: &Arc<Self>, caller: Caller, ino: u64) -> Result<(), Errno> {
+        let lacks_setgid = self
+            .with(|state| state.tables.just_made(ino, state.now()).is_some_and(|attr| attr.perm & libc::S_ISGID == 0));
+        if lacks_setgid || (caller.uid == 0 && caller.gid != UNKNOWN_ID) {
+            return Ok(());
+        }
+        let attr = self.get_attr(caller, ino).await?.attr;
+        let stays = attr.perm & libc::S_ISGID == 0
+            // The caller may well be in the group, and a setgid directory grants no privilege.
+            || (caller.gid == UNKNOWN_ID && attr.kind == Kind::Directory)
+            || caller.gid == attr.gid
+            || self.host.is_in_group(caller.pid, attr.gid);
+        if !stays {
+            let set = SetAttr { perm: Some(attr.perm & !libc::S_ISGID), ..SetAttr::default() };
+            self.set_attr(caller, (ino, None), set).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,200 @@
+//! The life of a request: asking the cache, sending, and taking the reply.
+//!
+//! The session's callback passes each reply to `finish` before it takes the next message. So the cache and the queue of
+//! changes see replies in order with recalls, whichever thread continues the operation afterwards.
+
+use super::{Effect, State};
+use crate::changes::{self, Origin};
+use crate::promise::{Pending, Promise, promise};
+use crate::tables::appends::LastByte;
+use crate::tables::{Asked, contents};
+use brickfs_client::volume::Caller;
+use brickfs_common::attr::Attr;
+use brickfs_common::cache::{self, Cached, Hit};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
+use brickfs_common::ids::SetId;
+use brickfs_common::leases::Lease;
+use bytes::Bytes;
+
+/// A reply from a server or from the cache.
+pub struct Answered {
+    pub reply: FopReply,
+    pub asked: Asked,
+}
+
+impl Answered {
+    pub fn done(self) -> Result<(), Errno> {
+        self.reply.result.map(drop)
+    }
+
+    pub fn data(self) -> Result<Bytes, Errno> {
+        if let Answer::Data(data) = self.reply.result? { Ok(data) } else { Err(Errno::EIO) }
+    }
+
+    /// The attributes of the object that a name has led to.
+    pub fn attr(&self) -> Result<&Attr, Errno> {
+        self.reply.result.as_ref().map_err(|errno| *errno)?;
+        self.reply.attr.as_ref().ok_or(Errno::ESTALE)
+    }
+}
+
+/// Where a request goes first.
+#[derive(Clone, Copy)]
+pub enum Route {
+    /// To this set, or to the one that the map names. If another set has to run it, the client follows the redirect.
+    To(Option<SetId>),
+    /// To this set, marked as a request that no program has made.
+    Prefetch(SetId),
+}
+
+/// A request to pass to the backend.
+pub struct Submission {
+    pub route: Route,
+    pub caller: Caller,
+    pub fop: Fop,
+    /// Locally opened files that have to be opened on their servers first.
+    pub opens: Vec<ObjectRef>,
+    pub flight: Flight,
+}
+
+/// What `finish` needs to know of a request.
+pub struct Flight {
+    pub origin: Origin,
+    cache: cache::Ticket,
+    asked: Asked,
+    /// Prefetches and the reads that move access times have none.
+    change: Option<changes::Ticket>,
+    pid: u32,
+    outdates_contents: bool,
+    /// The file and the data of an append.
+    append: Option<(ObjectRef, Bytes)>,
+    promise: Option<Promise<Answered>>,
+}
+
+impl Submission {
+    /// Lets an operation wait for the reply.
+    pub fn subscribe(&mut self) -> Pending<Answered> {
+        let (promise, pending) = promise();
+        self.flight.promise = Some(promise);
+        pending
+    }
+}
+
+impl State {
+    /// The cache's reply, or else the sets whose terms have to be renewed for it.
+    pub fn look_in_cache(&mut self, set: Option<SetId>, fop: &Fop) -> Result<Option<Answered>, Vec<SetId>> {
+        let (now, cache) = (self.now(), self.tables.cache());
+        if matches!(fop, Fop::Lookup { .. } | Fop::ReadDir { .. }) {
+            cache.follow(self.backend.session(), self.backend.set_count());
+            cache.set_retired(self.backend.retired_sets());
+        }
+        cache.note_sleep(self.host.time_suspended(), now);
+        match cache.answer(set, fop, now) {
+            Cached::Hit(Hit { reply, as_of, is_current, lease, renew })
+                if is_current || self.tables.accepts_recent(fop) =>
+            {
+                self.effects.extend(renew.into_iter().map(Effect::Renew));
+                Ok(Some(Answered { reply, asked: self.tables.asked(as_of).under(lease) }))
+            }
+            Cached::Lapsed(sets) => Err(sets),
+            Cached::Hit(_) | Cached::Miss => Ok(None),
+        }
+    }
+
+    /// Sends a request to the set that the map names.
+    pub fn call(&mut self, caller: Caller, fop: Fop) -> Pending<Answered> {
+        self.call_from(Origin::Direct(None), None, caller, fop)
+    }
+
+    /// Sends a request, behind everything that was deferred.
+    pub fn call_from(&mut self, origin: Origin, set: Option<SetId>, caller: Caller, fop: Fop) -> Pending<Answered> {
+        self.send_deferred();
+        let mut submission = self.begin(origin, set, caller, fop);
+        let reply = submission.subscribe();
+        self.effects.push(Effect::Submit(submission));
+        reply
+    }
+
+    /// Sends what only waits for another request to share a message with.
+    pub fn send_deferred(&mut self) {
+        self.send_accesses();
+        self.changes.unplug();
+        self.advance_changes();
+    }
+
+    /// A brick does not move the access time at an open. So one byte is read from it, which nobody waits for.
+    pub(super) fn send_accesses(&mut self) {
+        for (caller, object) in std::mem::take(&mut self.accesses) {
+            let read = Fop::Read { object, offset: 0, size: 1, wants_descriptor: false };
+            let submission = self.begin_read(Route::To(None), caller, read);
+            self.effects.push(Effect::Submit(submission));
+        }
+    }
+
+    /// Tells only the cache of a request.
+    pub fn begin_read(&mut self, route: Route, caller: Caller, fop: Fop) -> Box<Submission> {
+        let now = self.now();
+        let ticket = match route {
+            Route::Prefetch(set) => self.tables.cache().begin(Some(set), &fop, now),
+            // Its data goes straight to the kernel.
+            Route::To(set) if matches!(fop, Fop::Read { .. }) => {
+                self.tables.cache().begin(set, &fop, now).without_data()
+            }
+            Route::To(set) => self.tables.cache().begin(set, &fop, now),
+        };
+        let flight = Flight {
+            origin: Origin::Direct(None),
+            cache: ticket,
+            asked: self.tables.asked(now),
+            change: None,
+            pid: caller.pid,
+            outdates_contents: contents::outdates(&fop),
+            append: None,
+            promise: None,
+        };
+        Box::new(Submission { route, caller, fop, opens: Vec::new(), flight })
+    }
+
+    /// Tells everything that follows requests of one.
+    pub(super) fn begin(&mut self, origin: Origin, set: Option<SetId>, caller: Caller, fop: Fop) -> Box<Submission> {
+        if let Fop::Fallocate { object, offset, length, .. } | Fop::CopyRange { object, offset, length, .. } = &fop {
+            self.pages.change(object.gfid, false);
+            self.tables.reaches(self.tables.ino(&object.gfid), offset.saturating_add(*length));
+        }
+        if fop.is_mutation() {
+            self.copy_ups.observe(&fop);
+        }
+        let history = fop.is_mutation().then(|| self.history());
+        let change = self.changes.sent(caller, &fop, origin, history);
+        let mut submission = self.begin_read(Route::To(set), caller, fop);
+        let Submission { fop, opens, flight, .. } = &mut *submission;
+        (flight.origin, flight.change) = (origin, Some(change));
+        if let Fop::Write { object, data, flags, .. } = fop {
+            flight.append = flags.append.then(|| (*object, data.clone()));
+        }
+        *opens = self.tables.cache().opens_needed(fop);
+        opens.retain(|file| !self.holds.is_open_on_brick(&file.gfid));
+        submission
+    }
+
+    /// Takes a reply. Returns the promise of the operation that waits for it, and the stamp of the reply.
+    pub fn finish(&mut self, flight: Flight, reply: &FopReply, leases: &[Lease]) -> Option<(Promise<Answered>, Asked)> {
+        let asked = flight.asked.under(self.tables.cache().finish(flight.cache, reply, leases));
+        if flight.outdates_contents {
+            self.contents.forget_all(self.now());
+        }
+        if let (Some((file, data)), Ok(Answer::Written { count, offset })) = (&flight.append, &reply.result) {
+            self.appends.appended(file.gfid, LastByte::of(data, *offset, *count));
+        }
+        if let Some(ticket) = flight.change {
+            if reply.result == Err(Errno::ESTALE) {
+                self.pins.note_stale(flight.pid, self.now());
+            }
+            let lost = self.changes.acknowledged(ticket, reply, || self.backend.losses_count());
+            self.forget_lost(lost);
+        }
+        self.learn_from_queued(flight.origin, reply, asked);
+        flight.promise.map(|promise| (promise, asked))
+    }
+}
