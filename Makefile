@@ -49,6 +49,8 @@ PREVIOUS_RELEASE := 83c2627
 PREVIOUS_DIR := target/releases/$(PREVIOUS_RELEASE)
 # Has benchmarks alone, whose library takes long to build.
 NOT_TESTED := --exclude brickfs-benches
+# The simulator compiles the server again.
+NOT_RUN := $(NOT_TESTED) --exclude brickfs-sim --exclude brickfs-sim-server
 # Debian keeps the server's programs out of PATH, below a directory of their version.
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
@@ -206,7 +208,7 @@ fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))
 
 build:
-	$(CARGO) build --workspace $(NOT_TESTED)
+	$(CARGO) build --workspace $(NOT_RUN)
 
 build-tests:
 	$(CARGO) build --workspace $(NOT_TESTED) --bins --tests
@@ -253,7 +255,7 @@ bench: root deps tools release
 	$(CARGO) bench -p brickfs-benches --benches && exit $$failed
 
 sim:
-	SOAK=1 BRICKFS_SIM_THREADS=$$(nproc) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-server --lib brick::sim:: -- --nocapture
+	SOAK=1 BRICKFS_SIM_THREADS=$$(nproc) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-sim -- --nocapture
 	REPLICATE_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-common --lib replicate::sim::no_history -- --nocapture
 
 # What a fuzzer finds is in fuzz/artifacts, with the command that runs it again; what it learned stays in target/fuzz.

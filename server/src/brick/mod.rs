@@ -8,7 +8,7 @@ pub mod lifecycle;
 pub mod records;
 pub mod session;
 pub mod set;
-#[cfg(test)]
+#[cfg(any(test, feature = "simulated"))]
 pub mod sim;
 pub mod store;
 pub mod volume;

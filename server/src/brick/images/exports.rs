@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-const CHUNK_BYTES: usize = if cfg!(test) { 20_000 } else { 1_200 << 10 };
+const CHUNK_BYTES: usize = if crate::SMALL_LIMITS { 20_000 } else { 1_200 << 10 };
 /// Further receivers have to wait.
 const OPEN_MAX: usize = 64;
 /// An image is closed when it has not been asked for this long.

@@ -13,7 +13,7 @@ use crate::brick::set::Stop;
 use crate::brick::set::admission::rules::change_counters::count_change;
 use crate::brick::set::replication::payload::{Payload, decode_payload};
 use crate::brick::set::replication::{conflicts, resend};
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::files::ShortWrite;
 use brickfs_common::attr::Timestamp;
@@ -68,7 +68,7 @@ impl SetEngine {
             let failure = |error| Failure { step, error, written: 0 };
             if let Step::Write { gfid, offset, length, .. } = *step {
                 let data = data.get(..length as usize).ok_or(failure(Errno::EPROTO))?;
-                #[cfg(test)]
+                #[cfg(feature = "simulated")]
                 let data = if Mistake::BackupDropsData.is_planted() && matches!(origin, Origin::Primary(_)) {
                     &[]
                 } else {

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 /// A batch ends after this much data or this many objects.
 const BATCH_BYTES: u64 = 32 << 20;
-const BATCH_OBJECTS: usize = if cfg!(test) { 32 } else { 256 };
+const BATCH_OBJECTS: usize = if crate::SMALL_LIMITS { 32 } else { 256 };
 /// It also ends after so many steps of the walker, which may find nothing.
 const BATCH_WALKS: usize = 16;
 

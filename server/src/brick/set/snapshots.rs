@@ -7,7 +7,7 @@ use crate::brick::set::admission::rules::{Rule, Verdict, wait_if};
 use crate::brick::set::commit::Change;
 use crate::brick::set::directories::{inherited, touches};
 use crate::brick::set::replication::status;
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::replicate::key::{Key, KeySet};
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ pub const HOLD_MAX: Duration = Duration::from_millis(4_500);
 /// An image is given up when this many keys have changed during one pass.
 const CHANGED_KEYS_MAX: usize = 4 << 20;
 /// With every so many changed ranges, further ones are noted in units of twice the size, so that they merge.
-const RANGES_PER_DOUBLING: usize = if cfg!(test) { 16 } else { 1 << 16 };
+const RANGES_PER_DOUBLING: usize = if crate::SMALL_LIMITS { 16 } else { 1 << 16 };
 
 /// Identifies one hold: the attempt's number, and a count within the attempt. Later ones are greater.
 pub type HoldId = (u64, u32);
@@ -119,7 +119,7 @@ fn note_key(changed: &mut KeySet, key: &Key) {
 /// The brick's stamp.
 pub fn stamp(set: &SetEngine) -> Stamp {
     let changes = set.snapshots.changes;
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     let changes = if Mistake::ResumesEarly.is_planted() { 0 } else { changes };
     Stamp {
         epoch: set.replaceable_brick().map(|_| set.epoch()),
@@ -147,7 +147,7 @@ pub fn hold(set: &mut SetEngine, id: HoldId, level: Level) -> bool {
         _ => Instant::now() + HOLD_MAX,
     };
     set.snapshots.hold = Some((id, level, until));
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     if Mistake::ResumesEarly.is_planted() && level == Level::All {
         set.snapshots.hold = Some((id, Level::Names, until));
     }

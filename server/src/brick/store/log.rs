@@ -37,7 +37,7 @@ pub struct EffectLog {
     /// That could not be written. The kernel says so once: what a later flush says of the same pages is nothing.
     has_failed: Arc<AtomicBool>,
     /// The records that were appended since the last rotation or the start, and how many fill a segment.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulated"))]
     pub(super) record_limit: (usize, Option<usize>),
 }
 
@@ -105,7 +105,7 @@ impl EffectLog {
                 make_room: Box::new(|| false),
                 is_head_flushed,
                 has_failed,
-                #[cfg(test)]
+                #[cfg(any(test, feature = "simulated"))]
                 record_limit: (0, None),
             },
             effects,
@@ -168,7 +168,7 @@ impl EffectLog {
 
     /// Whether the current segment has no room for one more record of any size.
     pub fn is_full(&self) -> bool {
-        #[cfg(test)]
+        #[cfg(any(test, feature = "simulated"))]
         if matches!(self.record_limit, (count, Some(most)) if count >= most) {
             return true;
         }
@@ -205,7 +205,7 @@ impl EffectLog {
             }
             self.append(effect)?;
         }
-        #[cfg(test)]
+        #[cfg(any(test, feature = "simulated"))]
         {
             self.record_limit.0 = 0;
         }
@@ -232,7 +232,7 @@ impl EffectLog {
         }
         self.write(self.current, &buffer, self.end)?;
         self.end += u64::from(length) + 8;
-        #[cfg(test)]
+        #[cfg(any(test, feature = "simulated"))]
         {
             tracing::debug!("logs {effect:?}");
             self.record_limit.0 += 1;

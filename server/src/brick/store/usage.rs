@@ -21,11 +21,11 @@ const SPARSE_MAX: usize = 1 << 20;
 /// Most files that wait to be mapped. Further ones keep their estimate.
 const UNMAPPED_MAX: usize = 1 << 20;
 /// A recount puts mapping off until so many files wait, so that one fragmented file does not delay its totals.
-const DEFERRED_MAX: usize = if cfg!(test) { 2 } else { 65_536 };
+const DEFERRED_MAX: usize = if crate::SMALL_LIMITS { 2 } else { 65_536 };
 /// Files in one step of the mapping.
 const MAPPED_AT_ONCE: usize = 16;
 /// After so many objects have changed ahead of a recount, its listing starts again from where it is.
-const TOUCHED_MAX: usize = if cfg!(test) { 8 } else { 65_536 };
+const TOUCHED_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 65_536 };
 const FILE_VERSION: u8 = 1;
 
 /// What the brick has of an object that belongs to a project and is homed here.

@@ -18,7 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// A checkpoint is due after this time for every four sets, since each set may flush all others for it, or after so many
 /// names and objects.
 const INTERVAL: Duration = Duration::from_secs(10);
-const WORK_MAX: usize = if cfg!(test) { 8 } else { 1 << 18 };
+const WORK_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 1 << 18 };
 /// Part of the hash. Raise it when the type of any position changes.
 const FORMAT: u8 = 1;
 

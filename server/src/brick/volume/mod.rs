@@ -8,7 +8,7 @@
 //! request to the functions in `namespace`, `data`, `sessions` and `stripes`. `lifecycle::upkeep` starts the background
 //! work in `replication` and `recovery`, and `rebalance` moves objects between sets.
 
-pub(in crate::brick) mod checkpoints;
+pub mod checkpoints;
 pub mod data;
 pub mod namespace;
 mod options;
@@ -114,7 +114,7 @@ impl Volume {
         Volume { shared: self.shared.clone(), is_without_lease: false, author: None }
     }
 
-    pub(super) fn world(&self) -> &dyn World {
+    pub fn world(&self) -> &dyn World {
         &*self.shared.world
     }
 

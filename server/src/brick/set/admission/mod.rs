@@ -83,7 +83,7 @@ impl SetEngine {
     }
 
     /// Adds a rule behind the built-in ones.
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     pub fn add_rule(&mut self, rule: Arc<dyn Rule>) {
         self.admission.rules = self.admission.rules.iter().cloned().chain([rule]).collect();
     }

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// With more changed subdirectories than this, the count fails.
-const CHANGED_MAX: usize = if cfg!(test) { 8 } else { 1 << 20 };
+const CHANGED_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 1 << 20 };
 
 /// A count that is under way. Dropping it ends it.
 pub struct SubdirCount(Arc<Mutex<Tally>>);

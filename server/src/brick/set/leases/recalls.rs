@@ -7,7 +7,7 @@ use crate::brick::records::stripe_record::STRIPE_XATTR;
 use crate::brick::set::SetEngine;
 use crate::brick::set::admission::rules::Rule;
 use crate::brick::set::commit::Change;
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::ids::{ClientId, Gfid, TxId};
 use brickfs_common::leases::LeaseKey;
@@ -39,7 +39,7 @@ impl Rule for RecallLeases {
                     Step::Finish { tx, items, .. } if is_prepared(set, tx) => {
                         items.iter().flat_map(keys_of_item).for_each(|key| table.withhold((set.id, key)));
                     }
-                    #[cfg(test)]
+                    #[cfg(feature = "simulated")]
                     Step::Write { .. } if Mistake::WriteRecallsNothing.is_planted() => {}
                     step => add_step(&mut changed, step, change.keys()),
                 }
@@ -117,7 +117,7 @@ fn keys_of_item(item: &Item) -> Vec<LeaseKey> {
 
 /// A participant recalls when it prepares, because it may finish only after the client's reply.
 pub fn recall_prepared(set: &SetEngine, tx: TxId, items: &[Item]) {
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     if Mistake::PrepareRecallsNothing.is_planted() {
         return;
     }

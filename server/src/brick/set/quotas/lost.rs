@@ -9,7 +9,7 @@ use brickfs_common::size_text::size;
 use std::collections::BTreeMap;
 
 /// Quotas that are checked in one turn.
-const CHECKED_AT_ONCE: usize = if cfg!(test) { 2 } else { 64 };
+const CHECKED_AT_ONCE: usize = if crate::SMALL_LIMITS { 2 } else { 64 };
 /// Most lost quotas that the status names.
 const NAMED_MAX: usize = 16;
 

@@ -11,7 +11,7 @@ use super::{Replica, Replicas as _, disks, flush, ordered_query, pacing, read_ch
 use crate::brick::records::effect::{Effect, Note};
 use crate::brick::set::SetEngine;
 use crate::brick::set::transactions::power_loss;
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClientId, SetId};
@@ -154,7 +154,7 @@ fn apply(engine: &mut SetEngine, from: (Stream, BrickId), ordered: &Ordered, is_
     let replica = engine.replica_mut()?;
     replica.note_recent(ordered);
     replica.member.applied(from, ordered, is_dropped, outcome, free);
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     if Mistake::BackupDropsResult.is_planted() {
         return None;
     }

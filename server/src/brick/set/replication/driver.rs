@@ -7,7 +7,7 @@ use super::{Replica, Replicas as _, actions, catch_up, conflicts, disks, durabil
 use crate::brick::set::SetEngine;
 use crate::brick::set::effects::Write;
 use crate::brick::set::transactions;
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::checksums::PIECE_BYTES;
 use crate::brick::store::format::DOT_DIR;
@@ -179,7 +179,7 @@ fn begin_term<S: Shard>(shard: &S, state: &mut S::State, set: SetId) {
         return;
     }
     let read = transactions::load(engine);
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     if Mistake::SkipsTransactions.is_planted() {
         transactions::coordinator::lose_commits(engine);
     }

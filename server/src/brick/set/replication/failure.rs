@@ -139,7 +139,7 @@ impl SetEngine {
     }
 
     /// Whether a failed request has caused a test of the replica's disk.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulated"))]
     pub fn was_disk_checked(&self) -> bool {
         self.replica().is_some_and(|replica| replica.disk_check != Default::default())
     }

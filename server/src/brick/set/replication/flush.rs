@@ -7,7 +7,7 @@ use super::syncs::Batch;
 use super::{Replica, Replicas as _, actions, index};
 use crate::brick::records::effect::Note;
 use crate::brick::set::SetEngine;
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
@@ -109,7 +109,7 @@ fn begin_sync<S: Shard>(shard: &S, engine: &mut SetEngine, batch: Batch) {
     // If the process dies later, the heal starts from this mark instead of the last barrier.
     let mark = engine.replica_mut().and_then(Replica::take_unnoted_mark);
     let noted = mark.map_or(Ok(()), |mark| engine.note(mark, Note::Mark(mark)));
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     let objects = if Mistake::SkipsSync.is_planted() { &[][..] } else { objects };
     let syncer = engine.store.syncer(objects);
     let work = move || noted.and_then(|()| syncer());

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Files that are told apart; with more of them it may be any file.
-const FILES_MAX: usize = if cfg!(test) { 8 } else { 8_192 };
+const FILES_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 8_192 };
 /// What file systems zero in place is less than a block of theirs; a smaller one than this is not in use.
 const BLOCK_BYTES: u64 = 4_096;
 /// Stands for any file.

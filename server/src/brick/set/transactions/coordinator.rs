@@ -307,7 +307,7 @@ pub fn repeat_orders(set: &mut SetEngine) {
 }
 
 /// For the simulator's planted bug.
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 pub fn lose_commits(set: &mut SetEngine) {
     set.transactions.coordinator.committed.clear();
 }

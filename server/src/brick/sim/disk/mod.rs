@@ -12,13 +12,14 @@ mod image;
 mod tests;
 mod tree;
 
-use super::cluster::lock;
+use super::lock;
 use super::rng::Rng;
 use crate::brick::store::fs::File;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 pub use calls::{Descriptor, SimulatedPath};
+#[cfg(feature = "simulated")]
 pub use image::{Fs, LIMBO, Spot};
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -24,9 +24,9 @@ use tokio::time::Instant;
 /// The pieces that are hashed under the lock at once: 256 KiB.
 const STEP_PIECES: u64 = 64;
 /// With more files to visit, a walk replaces further ones.
-const VISITS_MAX: usize = if cfg!(test) { 16 } else { 65_536 };
+const VISITS_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 65_536 };
 /// `Checksums::work` ends after so many steps, or this time.
-const BATCH_STEPS: usize = if cfg!(test) { 8 } else { 256 };
+const BATCH_STEPS: usize = if crate::SMALL_LIMITS { 8 } else { 256 };
 const BATCH_TIME: Duration = Duration::from_millis(50);
 
 /// What a batch of background work has done.

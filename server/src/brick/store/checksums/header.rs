@@ -176,7 +176,7 @@ impl Header {
 
     /// Covers data with an intent. Returns whether that is durable; if not, the next save makes it so.
     pub fn intend(&mut self, target: Target, period: u64) -> bool {
-        #[cfg(test)]
+        #[cfg(any(test, feature = "simulated"))]
         if crate::brick::sim::mistakes::Mistake::SkipsIntent.is_planted() {
             return true;
         }

@@ -11,15 +11,15 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The smallest region: 16 MiB.
-pub const REGION_PIECES: u64 = if cfg!(test) { 2 } else { 4096 };
+pub const REGION_PIECES: u64 = if crate::SMALL_LIMITS { 2 } else { 4096 };
 /// With more regions in one file, or in all, they double in size.
-const FILE_REGIONS_MAX: usize = if cfg!(test) { 6 } else { 128 };
+const FILE_REGIONS_MAX: usize = if crate::SMALL_LIMITS { 6 } else { 128 };
 const REGIONS_MAX: usize = 4 * FILES_MAX;
 /// Beyond so many files in one table, or in all, an intent covers a whole table.
-const FILES_PER_TABLE: usize = if cfg!(test) { 2 } else { 4 };
-const FILES_MAX: usize = if cfg!(test) { 4 } else { 1024 };
+const FILES_PER_TABLE: usize = if crate::SMALL_LIMITS { 2 } else { 4 };
+const FILES_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 1024 };
 /// Beyond so many tables, an intent covers a top table. Both limits are twice as high where that spares a large file.
-const TABLES_MAX: usize = if cfg!(test) { 2 } else { 8192 };
+const TABLES_MAX: usize = if crate::SMALL_LIMITS { 2 } else { 8192 };
 
 /// The use of an intent. Those that are read from the disk have zeros.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]

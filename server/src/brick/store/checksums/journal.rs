@@ -16,7 +16,7 @@ pub const NAME: &str = "journal";
 const EXACT_RECORDS: u32 = 32;
 const REGION_PIECES: u64 = 4096;
 /// A longer journal is given up until the next checkpoint.
-const BYTES_MAX: u64 = if cfg!(test) { 4 << 10 } else { 16 << 20 };
+const BYTES_MAX: u64 = if crate::SMALL_LIMITS { 4 << 10 } else { 16 << 20 };
 
 /// Files and their overwritten pieces, which may be none.
 pub type Record = Vec<([u8; 16], Range<u64>)>;

@@ -356,7 +356,7 @@ impl Ledger {
         if count > 0 {
             self.found.insert(gfid, pieces.clone());
         }
-        #[cfg(test)]
+        #[cfg(any(test, feature = "simulated"))]
         crate::brick::sim::disk::note_mark(&self.dir.dot, *gfid, bytes_of(&pieces));
         if is_first && count > 0 {
             tracing::warn!(%gfid, bytes = ?bytes_of(&pieces), "a file does not match its checksums");

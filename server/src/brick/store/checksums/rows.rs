@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The memory for unchanged tables.
-const CACHE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 32 << 20 };
+const CACHE_BYTES: u64 = if crate::SMALL_LIMITS { 16 << 10 } else { 32 << 20 };
 /// So much memory in changed tables asks for a checkpoint.
 pub const DIRTY_BYTES: u64 = 32 << 20;
 

@@ -18,8 +18,8 @@ const TOP_BITS: u8 = 14;
 const PART_BITS: u8 = 4;
 const PARTS: usize = 1 << PART_BITS;
 /// A table is split if it exceeds both. The 64 pieces of a striped file have nearly the same gfid, and so stay together.
-const SPLIT_BYTES: u64 = if cfg!(test) { 64 } else { 16 << 10 };
-const SPLIT_ROWS: u64 = if cfg!(test) { 4 } else { 64 };
+const SPLIT_BYTES: u64 = if crate::SMALL_LIMITS { 64 } else { 16 << 10 };
+const SPLIT_ROWS: u64 = if crate::SMALL_LIMITS { 4 } else { 64 };
 /// A row without its lists: on the disk, and in memory with the overhead of the map and the allocator.
 const STORED_ROW_BYTES: u64 = 26;
 const ROW_BYTES: u64 = 240;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The files that one step takes from each source.
-pub const STEP_FILES: usize = if cfg!(test) { 3 } else { 16 };
+pub const STEP_FILES: usize = if crate::SMALL_LIMITS { 3 } else { 16 };
 
 /// What a walk lists next.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]

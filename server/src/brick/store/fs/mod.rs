@@ -10,7 +10,7 @@ mod mount_identity;
 mod whole_files;
 mod xattr_at;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulated"))]
 use crate::brick::sim::disk;
 use rustix::fs::{
     AtFlags, FallocateFlags, FileType, FsWord, Gid, Mode, OFlags, RenameFlags, SeekFrom, StatVfs, Timespec, Timestamps,
@@ -29,7 +29,7 @@ pub enum File {
     /// On a real disk.
     Linux(OwnedFd),
     /// On a simulated disk.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulated"))]
     Simulated(disk::Descriptor),
 }
 
@@ -38,7 +38,7 @@ impl File {
     pub fn as_linux(&self) -> Result<&OwnedFd> {
         match self {
             File::Linux(fd) => Ok(fd),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulated"))]
             File::Simulated(_) => Err(rustix::io::Errno::NOTTY),
         }
     }
@@ -47,7 +47,7 @@ impl File {
     pub fn into_linux(self) -> Option<OwnedFd> {
         match self {
             File::Linux(fd) => Some(fd),
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulated"))]
             File::Simulated(_) => None,
         }
     }
@@ -95,7 +95,7 @@ pub type Entries = Box<dyn Iterator<Item = Result<Entry>> + Send + Sync>;
 pub fn entries(dir: File) -> Result<Entries> {
     match dir {
         File::Linux(dir) => linux::entries(dir),
-        #[cfg(test)]
+        #[cfg(any(test, feature = "simulated"))]
         File::Simulated(dir) => dir.entries(),
     }
 }
@@ -108,7 +108,7 @@ macro_rules! file_calls {
         pub fn $name($file: &File $(, $arg: $type)*) -> $result {
             match $file {
                 File::Linux(fd) => linux::$name(fd $(, $arg)*),
-                #[cfg(test)]
+                #[cfg(any(test, feature = "simulated"))]
                 File::Simulated(fd) => fd.$name($($arg),*),
             }
         }
@@ -121,7 +121,7 @@ macro_rules! path_calls {
         #[allow(missing_docs)]
         pub fn $name(path: impl Arg $(, $arg: $type)*) -> $result {
             path.into_with_c_str(|path| {
-                #[cfg(test)]
+                #[cfg(any(test, feature = "simulated"))]
                 if let Some(path) = disk::SimulatedPath::of(path.to_bytes()) {
                     return path.$name($($arg),*);
                 }

@@ -393,7 +393,7 @@ impl BrickStore for PosixStore {
         }
         if self.damage.len() < DAMAGE_LINES_MAX && !self.damage.contains(&line) {
             tracing::error!(brick = %self.path.display(), "{line}");
-            #[cfg(test)]
+            #[cfg(any(test, feature = "simulated"))]
             crate::brick::sim::disk::note_damage(&self.root, self.set, &line);
             self.damage.push(line);
         }

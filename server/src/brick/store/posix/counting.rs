@@ -22,9 +22,9 @@ use std::path::{Path, PathBuf};
 /// Changes are settled once there are this many, while their objects are still cached.
 const CHANGED_MAX: usize = 256;
 /// Objects that a recount measures under one hold of the lock.
-const COUNTED_AT_ONCE: usize = if cfg!(test) { 3 } else { 64 };
+const COUNTED_AT_ONCE: usize = if crate::SMALL_LIMITS { 3 } else { 64 };
 /// A file with more blocks may have extents that are not cached with its inode, so only the job maps it.
-const MAPPED_AT_ONCE_BYTES: u64 = if cfg!(test) { BLOCK_BYTES } else { 1 << 20 };
+const MAPPED_AT_ONCE_BYTES: u64 = if crate::SMALL_LIMITS { BLOCK_BYTES } else { 1 << 20 };
 /// The ticks between two stored estimates.
 const SLOW_TICKS: u64 = 30;
 

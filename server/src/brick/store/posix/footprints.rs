@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Most data that one step examines on a file system without FIEMAP.
-const SOUGHT_BYTES_MAX: u64 = if cfg!(test) { 2 * BLOCK_BYTES } else { 4 << 20 };
+const SOUGHT_BYTES_MAX: u64 = if crate::SMALL_LIMITS { 2 * BLOCK_BYTES } else { 4 << 20 };
 
 fn rounded_size(file: &File) -> Result<u64, Errno> {
     Ok(file.size()?.next_multiple_of(BLOCK_BYTES))

@@ -45,7 +45,7 @@ mod inode_numbers;
 mod mount_record;
 mod moves;
 mod objects;
-pub(in crate::brick) mod parts;
+pub mod parts;
 mod prefetch;
 mod ranges;
 pub(in crate::brick) mod records;
@@ -331,7 +331,7 @@ impl PosixStore {
     }
 
     /// Makes log rotations and cache misses frequent, and the caches independent of other tests in the process.
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     pub fn shrink(&mut self, segment_records: Option<usize>, has_small_caches: bool) {
         self.log.record_limit.1 = segment_records;
         let (budget, most) = (Budget::new(usize::MAX), if has_small_caches { NonZeroUsize::MIN } else { DIR_CACHE });

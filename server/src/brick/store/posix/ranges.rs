@@ -26,7 +26,7 @@ const EXTENT_FLAG: u32 = 0x0008_0000;
 
 static ZEROS: [u8; CHUNK_BYTES] = [0; CHUNK_BYTES];
 
-#[cfg(test)]
+#[cfg(any(test, feature = "simulated"))]
 thread_local! {
     /// The data that `SEEK_HOLE` has passed over for this thread.
     pub static SOUGHT_BYTES: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
@@ -62,7 +62,7 @@ impl Disk {
         };
         let found = if self.is_blind(file) { None } else { Some(fs::seek(file, to).map_err(errno)?) };
         let size = fs::fstat(file).map_err(errno)?.st_size as u64;
-        #[cfg(test)]
+        #[cfg(any(test, feature = "simulated"))]
         if let (SeekFrom::Hole(_), Some(hole)) = (to, found) {
             SOUGHT_BYTES.set(SOUGHT_BYTES.get() + hole.saturating_sub(at));
         }

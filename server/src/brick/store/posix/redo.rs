@@ -9,7 +9,7 @@ use super::{PosixStore, errno, tracked};
 use crate::brick::records::effect::{Change, Effect, Item, Place, Stamp, Step};
 use crate::brick::records::meta::Meta;
 use crate::brick::records::set_xattrs;
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::WritableFile as _;
@@ -226,7 +226,7 @@ fn redo_write(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<bool, E
     if size >= end {
         return Ok(true);
     }
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     if Mistake::RedoTrustsAppend.is_planted() {
         return Ok(true);
     }

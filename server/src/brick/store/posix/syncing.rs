@@ -25,7 +25,7 @@
 use super::disk_error::{DiskError, lock};
 use super::turns::{FileTurns, SharedRuns};
 use super::{PosixStore, errno, open_dir};
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::files::{Flush, SYNC_OBJECTS_MAX};
@@ -284,7 +284,7 @@ pub fn syncer(store: &mut PosixStore, objects: &[Gfid]) -> Flush {
     let needs_fsync = !store.syncing.commit_covers_files;
     // A directory has no data, so any commit from now on will do. Work without objects commits up to the time when it runs.
     let is_ready = files.is_empty() && !objects.is_empty();
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     let is_ready = is_ready || (!files.is_empty() && Mistake::SharesEarlierCommit.is_planted());
     let commit = is_ready.then(|| calls.commits.upcoming());
     Box::new(move || {

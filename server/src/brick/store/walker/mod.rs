@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use window::Window;
 
 /// The handle directories that a step reads at most. Each costs a seek or two, and has 1/65,536 of a large brick.
-const BUCKETS_PER_STEP: usize = if cfg!(test) { 4 } else { 16 };
+const BUCKETS_PER_STEP: usize = if crate::SMALL_LIMITS { 4 } else { 16 };
 
 /// Where a brick keeps something under a gfid.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

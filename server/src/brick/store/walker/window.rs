@@ -6,9 +6,9 @@ use brickfs_common::errno::Errno;
 use std::collections::{BinaryHeap, VecDeque};
 
 /// The directory entries that a step reads: some dozens of blocks.
-const ENTRIES_PER_STEP: usize = if cfg!(test) { 8 } else { 4_096 };
+const ENTRIES_PER_STEP: usize = if crate::SMALL_LIMITS { 8 } else { 4_096 };
 /// The memory for one pass: two million gfids, or half a million names of usual length.
-const BYTES_MAX: usize = if cfg!(test) { 400 } else { 32 << 20 };
+const BYTES_MAX: usize = if crate::SMALL_LIMITS { 400 } else { 32 << 20 };
 
 /// What can be sorted.
 pub trait Item: Ord {

@@ -6,7 +6,7 @@ use crate::brick::set::replication::repair::read_or_mark;
 use crate::brick::set::replication::shard::Shard as _;
 use crate::brick::set::replication::status;
 use crate::brick::set::{Retry, SetEngine, Stop};
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::request::{Outcome, Request};
 use crate::brick::volume::{State, done};
@@ -55,7 +55,7 @@ fn confirm(state: &mut State, wanted: Wanted, read: Result<Bytes, Errno>) -> Opt
 /// The brick, if it has this version and can verify its data.
 fn brick_with(state: &mut State, (file, version): Wanted) -> Option<&mut SetEngine> {
     let engine = state.brick(file.home)?;
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     if Mistake::BackupServesAnyVersion.is_planted() {
         return Some(engine);
     }

@@ -29,7 +29,7 @@ use crate::brick::set::admission::{Denied, Ticket};
 use crate::brick::set::replication::shard::Shard as _;
 use crate::brick::set::replication::{driver, replies};
 use crate::brick::set::{Retry, SetEngine, Stop};
-#[cfg(test)]
+#[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::volume::stripes::route::{self, Verdict};
 use crate::brick::volume::{BoxFuture, Volume};
@@ -273,7 +273,7 @@ pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
         driver::drive(volume, state, set);
         super::quotas::surveys::start(volume, state, set);
     }
-    #[cfg(test)]
+    #[cfg(feature = "simulated")]
     confirmations.retain(|_| !Mistake::RepliesEarly.is_planted());
     if confirmations.is_empty() {
         return Outcome::Reply(ran);

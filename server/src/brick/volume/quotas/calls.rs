@@ -14,9 +14,9 @@ use brickfs_common::quota::{Project, Totals};
 use serde::{Deserialize, Serialize};
 
 /// Names in one effect, and under one hold of the lock.
-const NAMES_AT_ONCE: usize = if cfg!(test) { 2 } else { 32 };
+const NAMES_AT_ONCE: usize = if crate::SMALL_LIMITS { 2 } else { 32 };
 /// Objects that one call reads. Each can cost a seek here, and another on each backup, for which writers wait.
-const OBJECTS_PER_CALL: usize = if cfg!(test) { 4 } else { 64 };
+const OBJECTS_PER_CALL: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
 
 /// A question or an order. `step` is that of the round.
 #[derive(Clone, Debug, Serialize, Deserialize)]

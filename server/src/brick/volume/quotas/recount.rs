@@ -9,7 +9,7 @@ use brickfs_common::ids::SetId;
 use futures::future::BoxFuture;
 use std::time::Duration;
 
-const LISTED_AT_ONCE: usize = if cfg!(test) { 5 } else { 256 };
+const LISTED_AT_ONCE: usize = if crate::SMALL_LIMITS { 5 } else { 256 };
 const WAIT: Duration = Duration::from_millis(250);
 /// The pause that lets requests have the lock.
 const YIELD: Duration = Duration::from_micros(200);

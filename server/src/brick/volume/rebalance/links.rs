@@ -7,7 +7,7 @@ use brickfs_common::ids::Gfid;
 use std::collections::BTreeMap;
 
 /// Most names that are kept at once.
-const NAMES_MAX: usize = if cfg!(test) { 4 } else { 1 << 20 };
+const NAMES_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 1 << 20 };
 
 /// The files of which the walk has seen some names, but not all.
 #[derive(Default)]

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Turns of a walk in one page, which keeps a page of long paths within a message.
-const PAGE_TURNS: usize = if cfg!(test) { 3 } else { 32 };
+const PAGE_TURNS: usize = if crate::SMALL_LIMITS { 3 } else { 32 };
 /// On a slow disk a page ends after this time, long before the asker gives up.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 /// Most walks that are kept for one set, and for how long.

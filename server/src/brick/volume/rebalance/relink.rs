@@ -26,9 +26,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most bytes of names in one record. In the simulators that is two names, so that their files need several records.
-const NAMES_BYTES_MAX: usize = if cfg!(test) { 500 } else { RECORD_BYTES_MAX };
+const NAMES_BYTES_MAX: usize = if crate::SMALL_LIMITS { 500 } else { RECORD_BYTES_MAX };
 /// Names in one `Order`. Other calls to the set wait while it is applied.
-const NAMES_AT_ONCE: usize = if cfg!(test) { 2 } else { 256 };
+const NAMES_AT_ONCE: usize = if crate::SMALL_LIMITS { 2 } else { 256 };
 const NAME_MAX: usize = 255;
 
 /// What a set is to do with some names.

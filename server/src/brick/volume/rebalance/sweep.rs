@@ -24,7 +24,7 @@ use futures::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 
 /// Claims that are on their way at once.
-const CLAIMS_AT_ONCE: usize = if cfg!(test) { 4 } else { 64 };
+const CLAIMS_AT_ONCE: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
 
 /// A name whose dentry set has changed.
 #[derive(Clone)]

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 /// The objects or names that one turn reads.
-pub const AT_ONCE: usize = if cfg!(test) { 4 } else { 32 };
+pub const AT_ONCE: usize = if crate::SMALL_LIMITS { 4 } else { 32 };
 /// Most directories that a path is shown with.
 const SHOWN_DEPTH_MAX: usize = 64;
 

@@ -12,9 +12,9 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 
 /// Most directories that are read for one page: a few seconds on a slow disk.
-const PAGE_DIRS_MAX: usize = if cfg!(test) { 4 } else { 128 };
+const PAGE_DIRS_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 128 };
 /// A page also ends once this many objects have been listed for it.
-const PAGE_HANDLES_MAX: usize = if cfg!(test) { 16 } else { 8_192 };
+const PAGE_HANDLES_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 8_192 };
 
 /// Corrects a page of the subdirectory counts that `home`, or else the next other set, holds for this one. Returns how many
 /// were wrong, and where to go on.

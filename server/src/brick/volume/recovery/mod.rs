@@ -17,6 +17,6 @@ pub mod pending_scan;
 pub mod replay;
 pub mod scan;
 pub mod scan_job;
-pub(in crate::brick) mod scan_pass;
+pub mod scan_pass;
 pub mod scan_schedule;
 pub mod transactions;

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 
 /// Most things that are checked again by themselves. With more, the whole pass is repeated.
-const LEFT_MAX: usize = if cfg!(test) { 16 } else { 4_096 };
+const LEFT_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 4_096 };
 /// The room for them in a saved position, which shares one block of ext4 with the root's other attributes.
-const SAVED_LEFT_BYTES: usize = if cfg!(test) { 60 } else { 600 };
+const SAVED_LEFT_BYTES: usize = if crate::SMALL_LIMITS { 60 } else { 600 };
 /// The last effects before a restart whose objects are checked again.
 const LAST_EFFECTS: usize = 8;
 

@@ -32,7 +32,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Most steps, and the longest time, between two looks at the orders.
-const STEPS_AT_ONCE: usize = if cfg!(test) { 64 } else { 1024 };
+const STEPS_AT_ONCE: usize = if crate::SMALL_LIMITS { 64 } else { 1024 };
 const TIME_AT_ONCE: Duration = Duration::from_millis(50);
 /// The free space is checked whenever so many objects, or bytes, have been copied.
 const OBJECTS_PER_CHECK: u64 = 32;

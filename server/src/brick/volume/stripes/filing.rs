@@ -10,7 +10,7 @@ use brickfs_common::snapshot::split_name;
 use futures::future::BoxFuture;
 use std::time::Duration;
 
-const PARTS_PER_STEP: usize = if cfg!(test) { 4 } else { 64 };
+const PARTS_PER_STEP: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
 
 /// A brick whose jobs run for as long as it is open.
 pub(super) struct Brick(pub Volume, pub SetId);

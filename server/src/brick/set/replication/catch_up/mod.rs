@@ -20,7 +20,7 @@ use crate::brick::set::SetEngine;
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::full_heal::Limits;
 
-pub(super) const LIMITS: Limits = if cfg!(test) { Limits::SMALL } else { Limits::REAL };
+pub(super) const LIMITS: Limits = if crate::SMALL_LIMITS { Limits::SMALL } else { Limits::REAL };
 
 /// What is under way on one brick, as a source or as a target.
 #[derive(Default)]

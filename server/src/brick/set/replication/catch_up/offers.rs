@@ -16,7 +16,7 @@ use bytes::Bytes;
 use std::slice::from_ref;
 
 /// A state of this size is hardly larger than its digests. Most simulated files have only a few bytes.
-const SMALL_BYTES: usize = if cfg!(test) { 20 } else { 128 };
+const SMALL_BYTES: usize = if crate::SMALL_LIMITS { 20 } else { 128 };
 
 /// On the primary: sends the state of a key, or returns the work that offers it.
 pub fn send_or_offer(engine: &mut SetEngine, heal: Heal, key: &Key) -> Option<Hashing> {

@@ -10,7 +10,7 @@ use brickfs_common::name::Name;
 use brickfs_common::replicate::key::Key;
 
 /// A name costs two seeks: one for its inode, and one for its handle.
-const PAGE_NAMES: usize = if cfg!(test) { 32 } else { 128 };
+const PAGE_NAMES: usize = if crate::SMALL_LIMITS { 32 } else { 128 };
 
 type Page = Vec<Vec<u8>>;
 

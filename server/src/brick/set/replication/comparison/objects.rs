@@ -15,13 +15,13 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Most objects in a portion.
-pub const PORTION_OBJECTS: usize = if cfg!(test) { 16 } else { 256 };
+pub const PORTION_OBJECTS: usize = if crate::SMALL_LIMITS { 16 } else { 256 };
 /// Objects that are read ahead together, and then digested under the lock.
 const GROUP_OBJECTS: usize = 16;
 /// A directory with more names is compared in pages.
-const SMALL_DIR_NAMES: usize = if cfg!(test) { 16 } else { 128 };
+const SMALL_DIR_NAMES: usize = if crate::SMALL_LIMITS { 16 } else { 128 };
 /// The checksums of a larger file are compared in spans.
-const SMALL_STORED_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+const SMALL_STORED_BYTES: u64 = if crate::SMALL_LIMITS { 1 << 20 } else { 64 << 20 };
 /// The data that counts as one unit of effort if it is read, and if only its checksums are.
 const EFFORT_BYTES: u64 = 32 << 10;
 const EFFORT_STORED_BYTES: u64 = 2 << 20;

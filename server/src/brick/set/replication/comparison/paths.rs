@@ -12,7 +12,7 @@ use std::path::Path;
 use tokio::time::Instant;
 
 /// The directory entries that count as one unit of effort.
-const EFFORT_ENTRIES: usize = if cfg!(test) { 1 } else { 64 };
+const EFFORT_ENTRIES: usize = if crate::SMALL_LIMITS { 1 } else { 64 };
 /// No program can open a longer path. It also ends the way up through handles that form a cycle.
 const PATH_BYTES_MAX: usize = 4_096;
 

@@ -46,7 +46,7 @@ impl StoredIndex {
     }
 
     /// Sets the limits of the index that `load` returns.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "simulated"))]
     pub fn with_limits(self, limits: Limits) -> StoredIndex {
         StoredIndex { limits, ..self }
     }

@@ -11,11 +11,11 @@ use std::sync::Arc;
 const DIRECTORY: &str = "trail";
 const VERSION: u8 = 1;
 /// ext4 keeps all attributes of a file in one block.
-const FILE_BYTES: usize = if cfg!(test) { 1_000 } else { 3_900 };
+const FILE_BYTES: usize = if crate::SMALL_LIMITS { 1_000 } else { 3_900 };
 /// What a file system needs for an attribute besides its value.
 const OVERHEAD_BYTES: usize = 32;
 /// A record ends with the key that reaches this size. XFS would write a value of over 3 KiB synchronously.
-const RECORD_BYTES: usize = if cfg!(test) { 128 } else { 512 };
+const RECORD_BYTES: usize = if crate::SMALL_LIMITS { 128 } else { 512 };
 
 /// The file that takes the next record.
 struct OpenFile {

@@ -31,7 +31,7 @@ use std::ops::Range;
 use std::path::Path;
 
 /// Keys that are remembered, so that they are not recorded twice.
-const REMEMBERED_MAX: usize = if cfg!(test) { 16 } else { 1 << 16 };
+const REMEMBERED_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 1 << 16 };
 /// Barriers for which a generation waits for the mark. A replica that is catching up keeps its mark for hours.
 const AGE_MAX: u32 = 3;
 

@@ -17,19 +17,19 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The smallest region.
-pub const REGION_BYTES: u64 = if cfg!(test) { 512 } else { 1 << 20 };
+pub const REGION_BYTES: u64 = if crate::SMALL_LIMITS { 512 } else { 1 << 20 };
 const DOUBLINGS_MAX: u32 = 40;
 /// The time in each generation (5 s) for commits that larger regions would have avoided.
-const BUDGET_MS: u64 = if cfg!(test) { 10 } else { 100 };
+const BUDGET_MS: u64 = if crate::SMALL_LIMITS { 10 } else { 100 };
 /// So many such commits do not count after a pause. On a slow disk, a few scattered writes would otherwise cover a whole image.
-pub const BURST_COMMITS: u64 = if cfg!(test) { 3 } else { 32 };
+pub const BURST_COMMITS: u64 = if crate::SMALL_LIMITS { 3 } else { 32 };
 const PAUSE_MS: u64 = 10_000;
 /// A commit counts as at least this long, because it also delays other work on the disk.
 const COMMIT_MIN_MS: u64 = 2;
 /// Beyond so many open regions, a renewal no longer splits one.
-const SPLIT_MAX: usize = if cfg!(test) { 4 } else { 1 << 12 };
+const SPLIT_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 1 << 12 };
 /// So many open regions are forgotten, which costs further commits.
-const OPEN_MAX: usize = if cfg!(test) { 64 } else { 1 << 18 };
+const OPEN_MAX: usize = if crate::SMALL_LIMITS { 64 } else { 1 << 18 };
 
 /// Rounds a range outwards to whole regions.
 pub fn widen(range: &Range<u64>, doublings: u32) -> Range<u64> {

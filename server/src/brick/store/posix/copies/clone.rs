@@ -27,7 +27,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// Objects that are listed at once.
-const LISTED_AT_ONCE: usize = if cfg!(test) { 4 } else { 256 };
+const LISTED_AT_ONCE: usize = if crate::SMALL_LIMITS { 4 } else { 256 };
 /// The time for hashing data of which the source had no checksums. The rest is hashed when the clone is in use.
 const HASH_BUDGET: Duration = Duration::from_millis(500);
 

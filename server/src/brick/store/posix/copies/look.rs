@@ -29,9 +29,9 @@ use tokio::time::Instant;
 /// Files up to this are told with their objects, larger ones piece by piece.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 /// Pieces that are read for one answer: 16 MiB.
-const PIECES_MAX: usize = if cfg!(test) { 4 } else { 64 };
+const PIECES_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
 /// Spans whose checksums are read for one answer. They cover 1 GiB.
-const SPANS_MAX: usize = if cfg!(test) { 2 } else { 256 };
+const SPANS_MAX: usize = if crate::SMALL_LIMITS { 2 } else { 256 };
 /// On a slow disk, either answer ends after this time.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 

@@ -23,7 +23,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 /// The data under one digest, and so the least that a difference costs.
-const CELL_BYTES: u64 = if cfg!(test) { PAGE_BYTES } else { 64 << 10 };
+const CELL_BYTES: u64 = if crate::SMALL_LIMITS { PAGE_BYTES } else { 64 << 10 };
 
 /// Ascending ranges with their digests. Damaged ranges are left out.
 type Offer = Vec<(Range<u64>, [u8; 32])>;

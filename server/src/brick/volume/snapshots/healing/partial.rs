@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Each saved position flushes the file system.
-const SAVE_EVERY: Duration = Duration::from_millis(if cfg!(test) { 10 } else { 30_000 });
+const SAVE_EVERY: Duration = Duration::from_millis(if crate::SMALL_LIMITS { 10 } else { 30_000 });
 
 /// See the file's header.
 pub struct Partial {

@@ -23,7 +23,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A batch ends after this many steps or items, at this weight, or after this time.
-const STEPS_MAX: usize = if cfg!(test) { 8 } else { 512 };
+const STEPS_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 512 };
 const WEIGHT_MAX: usize = 1 << 20;
 const TIME_MAX: Duration = Duration::from_millis(500);
 /// A byte that is sent weighs as much as this many that are hashed, and as the square of it that are unchanged.

@@ -28,7 +28,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// The data under one digest.
-const CELL_BYTES: usize = if cfg!(test) { 4 << 10 } else { 64 << 10 };
+const CELL_BYTES: usize = if crate::SMALL_LIMITS { 4 << 10 } else { 64 << 10 };
 
 /// The ledger's checksums are too short to prove that data is equal.
 type Digest = [u8; 32];

@@ -1,0 +1,194 @@
+//! The simulator's tests.
+//!
+//! `BRICKFS_SIM_SEEDS=N` runs N seeds, from `BRICKFS_SIM_FIRST` on. `BRICKFS_SIM_SEED=S` replays one, and prints its history.
+
+use super::cluster::{Event, Report, lock};
+use super::mistakes::Mistake;
+use super::run;
+use super::scenario::{Fault, Scenario};
+use brickfs_client::mistakes::Mistake as ClientMistake;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::{Mutex, OnceLock};
+use tokio::time::Instant;
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
+
+/// The seeds of an ordinary test run.
+const SEEDS: u64 = 300;
+
+fn env_number(key: &str) -> Option<u64> {
+    std::env::var(key).ok()?.parse().ok()
+}
+
+fn describe(seed: u64, report: &Report) -> String {
+    let replay = format!("BRICKFS_SIM_SEED={seed} cargo test -p brickfs-sim every_seed -- --nocapture");
+    format!("{:?}\n{}\nreplay: {replay}\n", Scenario::of(seed), report.findings.join("\n"))
+}
+
+/// Stamps log lines with the virtual time.
+struct VirtualTime(OnceLock<Instant>);
+
+impl FormatTime for VirtualTime {
+    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+        write!(writer, "{:.3}", self.0.get_or_init(Instant::now).elapsed().as_secs_f64())
+    }
+}
+
+/// Prints what the servers, the clients and the faults do.
+pub fn log() -> impl tracing::Subscriber {
+    let log = tracing_subscriber::fmt().with_max_level(tracing::Level::TRACE).with_timer(VirtualTime(OnceLock::new()));
+    log.with_target(false).with_ansi(false).with_writer(std::io::stderr).finish()
+}
+
+/// Runs seeds on `BRICKFS_SIM_THREADS` threads, and prints each failure at once.
+fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Report> {
+    let (seeds, reports) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()));
+    let next = || lock(&seeds).next();
+    let work = || {
+        while let Some(seed) = next() {
+            let report = run(seed);
+            if !report.findings.is_empty() {
+                eprintln!("{}", describe(seed, &report));
+            }
+            lock(&reports).insert(seed, report);
+        }
+    };
+    std::thread::scope(|scope| {
+        (0..env_number("BRICKFS_SIM_THREADS").unwrap_or(1)).for_each(|_| drop(scope.spawn(work)))
+    });
+    reports.into_inner().unwrap()
+}
+
+#[test] // N1-N5, R1-R6, R9, R10
+fn every_seed_keeps_the_promises() {
+    if let Some(seed) = env_number("BRICKFS_SIM_SEED") {
+        let report = tracing::subscriber::with_default(log(), || run(seed));
+        return assert!(report.findings.is_empty(), "{}", describe(seed, &report));
+    }
+    let (first, count) =
+        (env_number("BRICKFS_SIM_FIRST").unwrap_or(0), env_number("BRICKFS_SIM_SEEDS").unwrap_or(SEEDS));
+    let (mut failed, mut histories_with) = (Vec::new(), BTreeMap::<Event, u64>::new());
+    for (seed, report) in run_all(first..first + count) {
+        for (event, times) in report.events {
+            *histories_with.entry(event).or_default() += u64::from(times > 0);
+        }
+        failed.extend((!report.findings.is_empty()).then_some(seed));
+    }
+    eprintln!("of {count} histories, so many had each event: {histories_with:?}");
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+    for event in Event::ALL {
+        let histories = histories_with.get(&event).copied().unwrap_or(0);
+        assert!(histories >= count / 50, "only {histories} of {count} histories had the event {event:?}");
+    }
+}
+
+#[test]
+fn a_seed_always_gives_the_same_history() {
+    for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(20) {
+        assert_eq!(run(seed), run(seed), "{:?}", Scenario::of(seed));
+    }
+}
+
+/// Whether a scenario has the faults that are most likely to expose a mistake.
+fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
+    match mistake {
+        Mistake::SkipsSync => scenario.faults.contains(&Fault::Blackout),
+        Mistake::RepliesEarly | Mistake::RedoTrustsAppend => !scenario.loses_power(),
+        Mistake::ResumesEarly => scenario.has_snapshots && scenario.sets > 1,
+        _ => true,
+    }
+}
+
+/// Requires that one of the seeds passes, and ends in a finding that contains `symptom` when it is run with a bug.
+fn assert_shown(mut seeds: impl Iterator<Item = u64>, run_with_bug: impl Fn(u64) -> Report, symptom: &str) {
+    let seed = seeds.find(|seed| run_with_bug(*seed).findings.iter().any(|finding| finding.contains(symptom)));
+    let seed = seed.unwrap_or_else(|| panic!("no seed shows '{symptom}'"));
+    eprintln!("seed {seed} shows '{symptom}'");
+    assert_eq!(run(seed).findings, Vec::<String>::new(), "seed {seed} fails without the bug too");
+}
+
+fn assert_found(mistake: Mistake, symptom: &str) {
+    let needs_replicas = mistake != Mistake::RedoTrustsAppend;
+    let mut seeds: Vec<u64> =
+        (0..4 * SEEDS).filter(|seed| (Scenario::of(*seed).replicas > 1) == needs_replicas).collect();
+    seeds.sort_by_key(|seed| !is_promising(&Scenario::of(*seed), mistake));
+    assert_shown(seeds.into_iter(), |seed| mistake.during(|| run(seed)), symptom);
+}
+
+fn assert_found_in_client(mistake: ClientMistake, symptom: &str) {
+    let needs_blackout = mistake == ClientMistake::HidesPowerLoss;
+    let seeds = (0..4 * SEEDS).filter(|seed| Scenario::of(*seed).faults.contains(&Fault::Blackout) == needs_blackout);
+    assert_shown(seeds, |seed| mistake.during(|| run(seed)), symptom);
+}
+
+#[test]
+fn an_fsync_that_skips_queued_writes_is_found() {
+    assert_found_in_client(ClientMistake::FsyncSkipsWrites, "a sync has succeeded without its data");
+}
+
+#[test]
+fn a_resend_under_a_new_number_is_found() {
+    assert_found_in_client(ClientMistake::RenumbersResends, "did not run exactly once");
+}
+
+#[test]
+fn an_unreported_power_loss_is_found() {
+    assert_found_in_client(ClientMistake::HidesPowerLoss, "a sync has succeeded without its data");
+}
+
+#[test]
+fn a_recall_that_is_acknowledged_without_dropping_the_entry_is_found() {
+    assert_found_in_client(ClientMistake::IgnoresRecalls, "the coherent mount is stale");
+}
+
+#[test]
+fn a_reply_before_the_backups_have_the_effect_is_found() {
+    assert_found(Mistake::RepliesEarly, "acknowledged data is lost");
+}
+
+#[test]
+fn a_backup_that_drops_results_is_found() {
+    assert_found(Mistake::BackupDropsResult, "did not run exactly once");
+}
+
+#[test]
+fn a_backup_that_drops_data_is_found() {
+    assert_found(Mistake::BackupDropsData, "differ on node");
+}
+
+#[test]
+fn a_new_primary_that_ignores_transactions_is_found() {
+    assert_found(Mistake::SkipsTransactions, "does not come to rest");
+}
+
+#[test]
+fn a_redo_that_trusts_an_interrupted_append_is_found() {
+    assert_found(Mistake::RedoTrustsAppend, "did not run exactly once");
+}
+
+#[test]
+fn an_fsync_that_syncs_nothing_is_found() {
+    assert_found(Mistake::SkipsSync, "synced data is lost");
+}
+
+#[test]
+fn a_write_that_recalls_no_lease_is_found() {
+    assert_found(Mistake::WriteRecallsNothing, "the coherent mount is stale");
+    assert_found(Mistake::WriteRecallsNothing, "the loose mount is stale");
+}
+
+#[test]
+fn a_backup_that_serves_any_version_is_found() {
+    assert_found(Mistake::BackupServesAnyVersion, "Overwritten in");
+}
+
+#[test]
+fn a_transaction_that_recalls_no_lease_is_found() {
+    assert_found(Mistake::PrepareRecallsNothing, "mount is stale");
+}
+
+#[test]
+fn a_set_that_resumes_during_the_cut_of_a_snapshot_is_found() {
+    assert_found(Mistake::ResumesEarly, "which are no prefix");
+}
