@@ -16,7 +16,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
-use tokio::sync::watch;
+use tokio::sync::broadcast;
 use tokio::task::AbortHandle;
 
 pub fn node_id(index: usize) -> NodeId {
@@ -71,7 +71,7 @@ impl Node {
     pub fn start(&self, cluster: &Arc<Cluster>) {
         if self.process().is_none() {
             tracing::info!("node {} starts", self.index);
-            let (calls, server, changes, takes_power_along, tasks) = Default::default();
+            let ((calls, server, takes_power_along, tasks), changes) = (Default::default(), broadcast::Sender::new(1));
             let (cluster, node) = (cluster.clone(), self.index);
             let process = Arc::new(Process { cluster, node, calls, server, changes, takes_power_along, tasks });
             self.disks.lock().process = process.calls.clone();
@@ -133,8 +133,8 @@ pub struct Process {
     pub calls: Arc<disk::Process>,
     /// Set once the bricks are open.
     pub server: Mutex<Option<Server>>,
-    /// Signals the sessions that there is a new map, or that files have arrived.
-    pub changes: watch::Sender<()>,
+    /// Signals the sessions that there is a new map, or that files have arrived. A `watch` would wake them in random order.
+    pub changes: broadcast::Sender<()>,
     /// The node loses power when this process dies at a store call.
     pub takes_power_along: AtomicBool,
     tasks: Mutex<Tasks>,

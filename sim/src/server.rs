@@ -43,7 +43,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{broadcast, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// How long a set waits for the answer of another.
@@ -55,7 +55,7 @@ pub struct Server {
     pub volume: Volume,
     ways: Ways,
     exports: Exports,
-    changes: watch::Sender<()>,
+    changes: broadcast::Sender<()>,
     cluster: Arc<Cluster>,
 }
 
@@ -274,7 +274,9 @@ pub async fn run(process: Arc<Process>) {
     *lock(&process.server) = Some(server.clone());
     every(&process, 100, async |Server { volume, ways, changes, .. }| {
         upkeep::tick_replicas(&volume);
-        changes.send_if_modified(|()| rebalance::driver::tick(&volume, &ways.resize));
+        if rebalance::driver::tick(&volume, &ways.resize) {
+            changes.send(()).ok();
+        }
         quotas::round::tick(&volume, &ways.propose);
         snapshots::cut::tick(&volume, &ways.propose);
     });
@@ -361,7 +363,7 @@ pub async fn take_map(process: &Process, (version, map): VersionedMap) {
     let Some(Server { volume, .. }) = process.server().filter(|_| is_new()) else { return };
     *lock(&process.machine().map) = (version, map.clone());
     upkeep::update_map(&volume, node_id(process.node), version, VolumeMap::clone(&map));
-    process.changes.send_replace(());
+    process.changes.send(()).ok();
 }
 
 /// The server's side of a client's session.

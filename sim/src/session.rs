@@ -15,6 +15,7 @@ use futures::future::{join, select};
 use futures::{FutureExt as _, StreamExt as _};
 use std::pin::pin;
 use std::sync::Arc;
+use tokio::sync::broadcast::error::RecvError;
 
 /// One stream. The mount sees its end when `replies` is closed.
 #[derive(Clone)]
@@ -50,7 +51,7 @@ pub async fn serve(
         root: None,
     }));
     let tell_changes = async {
-        while changes.changed().await.is_ok() {
+        while changes.recv().await != Err(RecvError::Closed) {
             let map = lock(&process.machine().map).1.clone();
             if process.cluster.rules.pass(process.host(), mount, Body::Map(&map)).await.is_some() {
                 stream.send(ServerMessage::News(VolumeNews { arrivals: stream.session.arrivals(), ..stream.news() }));
