@@ -260,7 +260,11 @@ impl Pool {
         let (disk, filler) = (self.disk(set), self.disk(set).join("filler"));
         let space = rustix::fs::statvfs(&disk).at(&disk)?;
         let bytes = (space.f_bavail * space.f_frsize).saturating_sub(free_kib << 10);
-        fs::write(&filler, vec![1; usize::try_from(bytes)?]).at(&filler)?;
+        match fs::write(&filler, vec![1; usize::try_from(bytes)?]) {
+            // The brick has taken some of the space meanwhile.
+            Err(error) if free_kib == 0 && error.kind() == std::io::ErrorKind::StorageFull => {}
+            written => written.at(&filler)?,
+        }
         Ok(filler)
     }
 
