@@ -294,6 +294,24 @@ fn a_part_ignores_an_append_whose_lock_has_gone_to_another_client() {
 }
 
 #[test]
+fn an_interrupted_append_holds_up_others_only_while_its_client_has_a_lease() {
+    with_striped_file(|stage, file, part| {
+        let flags = WriteFlags { append: true, ..WriteFlags::default() };
+        let append = |data: &'static str| Fop::Write { object: file, offset: 0, data: data.into(), flags };
+        let data = stage.lose(peer!(Stripe(call) if matches!(call.action, Action::Write { .. })));
+        let interrupted = begin_late(stage, 0, append("late"));
+        stage.until_caught(data);
+        stage.partition(&[Host::Client(LATE)]);
+        stage.discard(data);
+        let next = stage.begin(NEXT, append("next"));
+        stage.sleep(30_000);
+        assert!(!next.waits(), "it waits for a client that is gone");
+        assert_eq!((stage.errno(&next), stage.read(part)), (None, b"old!next".into()));
+        interrupted.abandon();
+    });
+}
+
+#[test]
 fn a_late_truncation_does_not_cut_off_a_later_write() {
     for restarted in [None, Some(0), Some(1)] {
         with_striped_file(|stage, file, part| {

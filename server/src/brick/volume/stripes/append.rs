@@ -68,7 +68,7 @@ impl Home {
         self.stripes.size_by(piece_of(piece.attr.gfid), piece.attr.size)
     }
 
-    /// Whether another client has yet to acknowledge the result of the last append.
+    /// Whether another client that has a lease has yet to acknowledge the result of the last append.
     fn is_awaited(&self, ask: &Ask, record: Record) -> bool {
         self.has_appender(record, |id, _| *id != ask.asker.client)
     }
@@ -87,7 +87,8 @@ impl Home {
                 && result.written.is_some_and(|(count, offset)| offset + u64::from(count) == record.append_end)
         };
         let state = self.volume.lock();
-        let clients = state.clients.by_id.iter().filter(|(id, client)| counts(id, client));
+        let clients =
+            state.clients.by_id.iter().filter(|(id, client)| state.clients.has_lease(id) && counts(id, client));
         clients.flat_map(|(_, client)| client.results.values()).any(|kept| is_last(&kept.outcome))
     }
 
