@@ -41,19 +41,25 @@ pub fn run_background(plan: &MountPlan) -> anyhow::Result<()> {
         .context("cannot pass the pipe to the mount process")?;
     command.process_group(0);
     command.env("BRICKFS_MOUNTPOINT", std::path::absolute(&plan.mountpoint)?);
+    if let Some(socket) = &plan.socket {
+        command.env("BRICKFS_MOUNT_SOCKET", std::path::absolute(socket)?);
+    }
     let child = command.spawn().context("cannot start the mount process")?;
     drop(writer);
     wait_for_outcome(reader, child.id())
 }
 
 /// Mounts and serves until unmounted.
-#[allow(clippy::disallowed_methods, reason = "the parent process passes the mount point this way")]
+#[allow(clippy::disallowed_methods, reason = "the parent process passes the paths this way")]
 pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     let mut plan = plan.clone();
     let mut command = MountCommand::inherit(plan.status_fd.take());
     let is_background = command.is_waiting();
     if let Some(path) = std::env::var_os("BRICKFS_MOUNTPOINT").filter(|_| is_background) {
         plan.mountpoint = path.into();
+    }
+    if is_background && plan.socket.is_some() {
+        plan.socket = std::env::var_os("BRICKFS_MOUNT_SOCKET").map(Into::into).or(plan.socket);
     }
     let session = logging::start(&plan, is_background).and_then(|()| {
         open_files::prepare();

@@ -456,3 +456,16 @@ fn sockets_of(pid: u32) -> anyhow::Result<HashSet<String>> {
     let inode = |target: PathBuf| Some(target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned());
     Ok(targets.filter_map(inode).collect())
 }
+
+#[test]
+fn a_relative_socket_path_reaches_the_background_process() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let (socket, point) = (cluster.socket(), make_point(&case.in_memory()?, "point")?);
+        let mut command = Command::new(program("brickfs")?);
+        command.current_dir(socket.parent().context("no directory")?).arg("--socket");
+        command.arg(socket.file_name().context("no name")?).args(["--timeout=5", "localhost:/vol"]).arg(&point);
+        run(&mut command)?.ok()?;
+        works_and_goes(&point, "localhost:/vol")
+    });
+}
