@@ -1,5 +1,5 @@
-//! How a node comes to its member, its certificate and its state: the first start, every later one, the first one of
-//! a release with Raft, and the one after a join.
+//! How a node comes to its member, its certificate and its state: the first start, every later one,
+//! and the one after a join.
 //!
 //! ```text
 //! nothing on disk ──▶ ids, `founding` ──▶ authority ──▶ certificate ──▶ first state in Raft ──▶ `founding` gone
