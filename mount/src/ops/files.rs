@@ -202,6 +202,9 @@ impl Fs {
             });
         }
         let result = self.with(|state| state.changes.end_close(handle));
+        if let Err(errno) = result {
+            tracing::warn!(gfid = %object.gfid, pid = caller.pid, "written data is lost, and close reports it, which shells ignore: {errno}");
+        }
         self.release_locks(caller, (ino, object), owner).await;
         result
     }

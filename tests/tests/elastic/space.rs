@@ -8,6 +8,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::tree::{Detail, Tree};
 use std::fs;
+use std::os::unix::fs::FileExt as _;
 
 #[test]
 fn a_nearly_full_set_takes_no_new_files_while_another_has_room() {
@@ -113,5 +114,21 @@ fn a_removal_is_refused_if_the_data_would_not_fit_and_fails_if_the_room_goes_awa
         pool.drain_and_commit(0)?;
         tree.must_equal(&pool.tree()?)?;
         pool.check_bricks(1000)
+    });
+}
+
+#[test]
+fn a_write_that_only_close_can_report_is_logged() {
+    case(MOUNT, |case| {
+        let pool = Pool::on_small_disks(case, 1, &[100])?;
+        let mount = pool.mount("m")?;
+        let path = mount.path().join("file");
+        let file = fs::File::create(&path).at(&path)?;
+        pool.fill_disk(0, 0)?;
+        // The write is buffered, and dropping the file ignores the result of close, as a shell does.
+        file.write_all_at(&[1; 64 << 10], 0).at(&path)?;
+        drop(file);
+        ensure!(mount.log().contains("written data is lost"), "{}", mount.log());
+        mount.unmount()
     });
 }
