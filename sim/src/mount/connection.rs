@@ -7,6 +7,7 @@ use crate::process::{Process, node_id, node_index};
 use crate::session;
 use brickfs_client::connection::{Connection, Embedding, Handshake, Replies};
 use brickfs_client::volume::ConnectError;
+use brickfs_proto::v1::Call;
 use futures::channel::mpsc::{UnboundedReceiver, unbounded};
 use futures::future::{BoxFuture, Either, select};
 use futures::{FutureExt as _, Stream, StreamExt as _};
@@ -23,6 +24,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 pub struct Network {
     pub machine: Arc<Machine>,
     pub first_node: usize,
+    pub has_old_call: bool,
 }
 
 impl Embedding for Network {
@@ -53,7 +55,9 @@ impl Network {
     fn connect(&self, process: Arc<Process>, handshake: &Handshake) -> Replies {
         let (machine, host, socket) = (self.machine.clone(), self.machine.host, Arc::new(()));
         let ((sent, calls), (answers, replies)) = (unbounded(), unbounded());
-        machine.spawn(handshake.calls().map(Ok).forward(sent).map(drop));
+        let lowest_max = if self.has_old_call { 1 } else { u64::MAX };
+        let limit = move |call: Call| Ok(Call { lowest_unanswered: call.lowest_unanswered.min(lowest_max), ..call });
+        machine.spawn(handshake.calls().map(limit).forward(sent).map(drop));
         let calls = carry(&process, (host, process.host()), Arc::downgrade(&socket), calls);
         let replies = carry(&process, (process.host(), host), Arc::downgrade(&socket), replies);
         process.spawn(session::serve(process.clone(), host, calls, answers));

@@ -31,11 +31,14 @@ pub struct Options {
     pub is_local: bool,
     /// How long a call waits for its set; `None` for ever.
     pub timeout: Option<Duration>,
+    /// Its calls acknowledge nothing, as if its first one still waited. So servers run the calls that it has given up.
+    pub has_old_call: bool,
 }
 
 impl Options {
     /// A default mount on another host than the servers.
-    pub const REMOTE: Options = Options { consistency: Consistency::Coherent, node: 0, is_local: false, timeout: None };
+    pub const REMOTE: Options =
+        Options { consistency: Consistency::Coherent, node: 0, is_local: false, timeout: None, has_old_call: false };
 }
 
 /// See the module.
@@ -52,12 +55,12 @@ pub struct Mount {
 impl Mount {
     /// Mounts the volume as the client with this number. Its first node has to be running.
     pub async fn new(cluster: &Arc<Cluster>, index: usize, options: Options) -> Mount {
-        let Options { consistency, node, is_local, timeout } = options;
+        let Options { consistency, node, is_local, timeout, has_old_call } = options;
         let (id, kernel) = (ClientId([index as u8 + 1; 16]), kernel::Model::default());
         let machine = Machine::start(cluster, Host::Client(index), kernel.caches.clone());
         let target = if is_local { Target::Sockets(Vec::new()) } else { Target::Beside };
         let options = ConnectOptions { target, volume: String::new(), timeout, poll: false };
-        let network = connection::Network { machine: machine.clone(), first_node: node };
+        let network = connection::Network { machine: machine.clone(), first_node: node, has_old_call };
         let volume = Volume::connect_embedded(options, id, Arc::new(network)).await.expect("the node accepts a mount");
         let fs = Fs::mount(&volume, machine.clone(), volume.root(), consistency);
         Mount { fs, volume, id, staleness: consistency.timeout(), machine, kernel }

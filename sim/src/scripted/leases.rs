@@ -49,7 +49,7 @@ pub(super) fn lease(stage: &Stage, mount: &Mount, fop: Fop) {
 /// Opens a file without a request.
 #[track_caller]
 pub(super) fn open_locally(stage: &Stage, mount: &Mount, entry: Entry, file: ObjectRef) -> File {
-    ask(stage, mount, &lookup(entry));
+    [stat(file), lookup(entry)].iter().for_each(|fop| ask(stage, mount, fop));
     // If another set than the home has answered, the mount gets the lease in the background.
     stage.sleep(50);
     assert!(is_cached(stage, mount, lookup(entry)), "no lease was granted");
@@ -146,7 +146,10 @@ fn a_locally_opened_file_outlives_its_name_until_it_is_closed() {
 #[test]
 fn a_parked_unlink_spares_the_file_if_its_mount_has_given_it_up_and_opened_the_file() {
     play_unchecked(volume(1, 1), |stage| {
-        let mount = mount_with(stage, Options { timeout: Some(Duration::from_millis(500)), ..Options::REMOTE });
+        let mount = mount_with(
+            stage,
+            Options { timeout: Some(Duration::from_millis(500)), has_old_call: true, ..Options::REMOTE },
+        );
         let file = stage.create((ROOT, "file"));
         stage.run(write(file, 0, b"data"));
         lease(stage, &mount, lookup((ROOT, "file")));

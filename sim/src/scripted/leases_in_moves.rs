@@ -60,6 +60,7 @@ fn a_handover_waits_to_learn_of_local_opens() {
             let prepared = stage.lose(peer!(Elastic(call) if names_holder(call)));
             stage.release(copying);
             stage.until_caught(prepared);
+            stage.discard(prepared);
             stage.until_resized();
             assert_eq!(stage.block_on(mount.read(open, 1)), Ok("".into()));
             stage.block_on(mount.close(open)).unwrap();
