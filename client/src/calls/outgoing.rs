@@ -16,8 +16,8 @@
 //! The window has two parts. `PathWindow` measures what the network holds, so that throughput does not depend on the
 //! round-trip time. The fixed part waits in queues in front of small calls, and only that part shrinks for them.
 //!
-//! Who adds a call does not wake the stream where nobody drives the session (`event_loop`): a wake-up from
-//! outside the runtime is a system call there, and one more that takes it in. The driver wakes it from
+//! Adding a call does not wake the stream while no thread runs the session's event loop (`event_loop`). A wake-up
+//! from outside the runtime costs two system calls, so the thread that next runs the loop wakes the stream from
 //! within.
 
 use crate::write_behind::CROWDED_PIECE_BYTES;

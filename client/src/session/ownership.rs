@@ -74,7 +74,7 @@ impl Session {
         is_quiet
     }
 
-    /// Leaves the event loop to whoever comes; who does so while calls are due comes back.
+    /// Frees the event loop for any thread. If calls are still due, the caller has to take it again later.
     pub(crate) fn release_loop(&self) {
         let mut state = self.lock();
         (state.owner, state.free_since) = (Owner::Nobody, Some(Instant::now()));

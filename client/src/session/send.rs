@@ -90,7 +90,7 @@ impl Session {
 
     fn send_within(&self, mut state: MutexGuard<'_, State>, new: NewCall, limit: Limit, done: Done) {
         let lock = LockCall::of(&new.fop);
-        // A release is owed for as long as it takes: given up, the object would stay open on the server. Who waits for
+        // A release has no timeout, because the object would stay open on the server if it were given up. A request for
         // a lock waits as long as there is a server.
         let is_patient = matches!(new.fop, Fop::Release { .. }) || lock.is_some_and(|call| call.waits);
         let timeout = self.options.timeout.into_iter().chain(limit.patience).min().filter(|_| !is_patient);

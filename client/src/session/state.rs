@@ -32,7 +32,7 @@ pub(super) const PENDING_MAX: usize = 65536;
 /// A thread that has waited this long is looked after: it may have been sent a signal.
 pub(super) const PATIENCE: Duration = Duration::from_millis(200);
 
-/// Who runs the session's tasks, see `event_loop`.
+/// The thread that runs the session's tasks (`event_loop`).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Owner {
     /// Nobody does.
@@ -84,7 +84,7 @@ pub(super) struct State {
     /// Since then the node has said that this client was removed: no call waits for a session.
     pub is_removed: bool,
     pub last_sent: Option<Instant>,
-    /// When the last greeting was sent.
+    /// When the last handshake was sent.
     pub greeted: Option<Instant>,
     /// How long the answer to it took.
     pub handshake_time: Duration,
@@ -238,7 +238,7 @@ impl Session {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The node that this is a session with; `None` before its first greeting, where it could be any.
+    /// The session's node. `None` before the first handshake, if any node will do.
     pub(crate) fn node(&self) -> Option<NodeId> {
         self.node.get().copied()
     }

@@ -10,7 +10,8 @@ use brickfs_common::ids::SetId;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// While a set does not vouch: reads may fill the cache again from a stand-in, and errors come at once.
+/// The pause between repeats while a set does not confirm the lease. Reads from a stand-in may refill the cache
+/// meanwhile, and errors come at once.
 const AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// What is to be done about the locked files of a set.

@@ -133,7 +133,7 @@ enum Notification {
     Expire(u64, Vec<u8>),
 }
 
-/// A machine whose clock and threads stand still until the test moves them.
+/// A host whose clock advances, and whose jobs run, only when the test says so.
 struct Machine {
     now: Mutex<Instant>,
     jobs: Mutex<VecDeque<(Lane, Job)>>,
