@@ -6,6 +6,7 @@ LXC_FILES = $(PREFIX)/share/brickfs/lxc
 SHARE = $(DESTDIR)$(PREFIX)/share
 CARGO ?= cargo
 BINARIES := brickd brickfs brickctl
+HELPERS := mount.brickfs umount.fuse.brickfs
 PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
 # mount(8) looks for brickfs in these directories only.
 MOUNT_PATH := /usr/sbin /usr/bin /sbin /bin
@@ -79,7 +80,7 @@ help:
 	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
 	@echo "make tools     build pjdfstest, fsx, cargo-deb and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
 	@echo "make deb       build the server, client and CLI packages for Debian into $(DEB_DIR)"
-	@echo "make install   programs to DESTDIR/PREFIX/bin, manual to DESTDIR/PREFIX/share/doc, mount helper to DESTDIR/sbin"
+	@echo "make install   programs to DESTDIR/PREFIX/bin, manual to DESTDIR/PREFIX/share/doc, mount helpers to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
 
 root:
@@ -318,8 +319,8 @@ install: $(if $(INSTALL_FROM),,release)
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
 	mkdir -p "$(DESTDIR)/etc/brickfs"
 	for binary in $(BINARIES); do install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
-	sed 's|^PATH="|&$(PREFIX)/bin:|' deploy/sbin/mount.brickfs > "$(DESTDIR)/sbin/mount.brickfs"
-	chmod 0755 "$(DESTDIR)/sbin/mount.brickfs"
+	for helper in $(HELPERS); do sed 's|^PATH="|&$(PREFIX)/bin:|' deploy/sbin/$$helper > "$(DESTDIR)/sbin/$$helper" && \
+	  chmod 0755 "$(DESTDIR)/sbin/$$helper" || exit 1; done
 	case " $(MOUNT_PATH) " in *" $(PREFIX)/bin "*) ;; *) \
 	  install -d "$(DESTDIR)/usr/bin" && ln -sf "$(PREFIX)/bin/brickfs" "$(DESTDIR)/usr/bin/brickfs" ;; esac
 	install -d "$(DESTDIR)/etc/systemd/system"
@@ -340,7 +341,7 @@ uninstall:
 	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana" "$(SHARE)/brickfs/export"
 	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
-	rm -f "$(DESTDIR)/sbin/mount.brickfs" "$(DESTDIR)/etc/systemd/system/brickd.service"
+	rm -f $(HELPERS:%="$(DESTDIR)/sbin/%") "$(DESTDIR)/etc/systemd/system/brickd.service"
 	for file in deploy/lxc/*; do rm -f "$(DESTDIR)$(LXC_FILES)/$${file##*/}"; done
 
 clean:

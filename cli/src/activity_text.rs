@@ -4,6 +4,7 @@ use crate::output::{size, table};
 use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::activity::{BrickProfile, BusyFile, LockReport, MountReport, MountVersion, Traffic};
 use brickfs_common::ids::{BrickId, ClientId, Gfid, SetId};
+use brickfs_common::writeback::Failures;
 use serde::Serialize;
 
 /// A brick as `volume profile` shows it.
@@ -125,7 +126,13 @@ pub fn describe_mounts(mounts: &[MountReport]) -> String {
         row.extend(mount.nodes.is_empty().then(|| "disconnected".to_owned()));
         row
     };
+    let failure = |mount: &MountReport| {
+        let Failures { count, first } = mount.writeback_failures.as_ref().filter(|failures| failures.count > 0)?;
+        let id = short_id(mount.id);
+        Some(format!("Mount {id} has lost {count} queued change(s), and is synchronous now. The first: {first}\n"))
+    };
     listing(&heading, mounts.iter().map(row), "There are no mounts.")
+        + &String::from_iter(mounts.iter().filter_map(failure))
 }
 
 /// `volume locks`

@@ -36,6 +36,7 @@ Mount options:
   bg, fg            With bg, keep trying in the background until the volume is available [default: fg]
   loose             Cache names and attributes for 1 s. Faster, but can lose writes to files that other mounts change
   strict            Do not merge opens, closes and small writes with other requests
+  writeback         Do not wait for removals, nor for changes in new directories. Faster, but a crash loses the last ones
   timeout=SECONDS   Same as --timeout
   poll=on|off       Same as --poll
   socket=PATH       Same as --socket
@@ -325,6 +326,7 @@ fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentErro
         ("loose", None) => set_consistency(plan, Consistency::Loose)?,
         ("strict", None) => set_consistency(plan, Consistency::Strict)?,
         ("gateway", None) => set_consistency(plan, Consistency::Gateway)?,
+        ("writeback", None) => plan.kernel.writeback = true,
         ("async_dio", None) => plan.async_dio = true,
         ("idmap", None) => plan.idmap = true,
         ("enable-ino32", None) => plan.ino32 = true,
@@ -383,6 +385,12 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
             return bad(format!("unknown mount option '{option}'; {}", mount_options::advice_for(option)));
         }
     }
+    let is_strict = matches!(plan.consistency, Consistency::Strict | Consistency::Gateway);
+    if plan.kernel.writeback && (is_strict || plan.kernel.flags.contains(rustix::mount::MountFlags::SYNCHRONOUS)) {
+        return bad(
+            "the mount option writeback cannot be combined with strict, gateway or sync; leave out writeback".into()
+        );
+    }
     match (&plan.socket, plan.bundle.take()) {
         (Some(_), Some(_)) => return bad("use either socket or bundle, not both".into()),
         // The one of the settings is for mounts that say neither.
@@ -436,6 +444,7 @@ mod tests {
         let consistency = |options| plan(&["h:/v", "/mnt", "-o", options]).ok().map(|plan| plan.consistency);
         assert_eq!(["gateway,strict", "strict,gateway"].map(consistency), [Some(Consistency::Gateway); 2]);
         assert_eq!(["loose,strict", "gateway,loose"].map(consistency), [None; 2]);
+        assert_eq!(["writeback,strict", "gateway,writeback", "writeback,sync"].map(consistency), [None; 3]);
         assert!(!p.async_dio && plan(&["h:/v", "/mnt", "-o", "async_dio"]).unwrap().async_dio);
         assert!(p.poll && !plan(&["h:/v", "/mnt", "-o", "poll=off"]).unwrap().poll);
         assert!(plan(&["h:/v", "/mnt", "-o", "poll=on"]).unwrap().poll);

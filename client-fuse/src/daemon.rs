@@ -9,9 +9,10 @@ use crate::mount_command::{MountCommand, wait_for_outcome};
 use crate::readahead;
 use crate::shifts::Shifts;
 use crate::waiting::{Reached, wait_for_volume};
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use brickfs_client::open_files;
 use brickfs_client::volume::Volume;
+use brickfs_common::writeback::Failures;
 use brickfs_mount::{Fs, TIMEOUT};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::process::CommandExt as _;
@@ -74,12 +75,18 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     };
     let (session, volume, fs) = session.inspect_err(log)?;
     let ended = session.join();
-    let (writing, holding) = (fs.clone(), fs);
+    let (writing, holding) = (fs.clone(), fs.clone());
     run_until_silent(&volume, LAST_WRITES_TIMEOUT, async move |progress| writing.finish_writes(progress).await);
     run_until_silent(&volume, TIMEOUT, async move |progress| holding.release_held(progress).await);
     volume.shutdown();
     tracing::info!("unmounted");
-    ended.context("the FUSE session failed").inspect_err(log)
+    ended.context("the FUSE session failed").inspect_err(log)?;
+    match fs.late_failures() {
+        Failures { count: 0, .. } => Ok(()),
+        Failures { count, first } => {
+            Err(anyhow!("{count} queued change(s) have failed; the first: {first}")).inspect_err(log)
+        }
+    }
 }
 
 /// Runs a step of unmounting until it ends, or reports no progress for so long.
@@ -121,6 +128,9 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
     let signals = hear_signals()?;
     let (host, jobs) = Linux::new();
     let fs = Fs::mount(&volume, Arc::new(host), root, plan.consistency);
+    if plan.kernel.writeback {
+        fs.use_writeback();
+    }
     let shifts = Arc::new(Shifts::new(volume.clone()));
     let filesystem = Mount::new(fs.clone(), &volume, shifts.clone(), plan);
     let mut kernel = plan.kernel.clone();

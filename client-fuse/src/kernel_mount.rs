@@ -20,6 +20,9 @@ use std::time::{Duration, Instant};
 const FUSE_THREADS: usize = 2;
 /// For tests: names an unused block device, on which the mount is made as `fuseblk`. That receives syncfs since Linux 6.18.
 const FUSEBLK_VARIABLE: &str = "BRICKFS_TEST_FUSEBLK";
+/// The mount table shows no options of a FUSE program's own. By this one, which limits no read, `umount.fuse.brickfs` knows a
+/// mount with `-o writeback` without sending it a request.
+const WRITEBACK_MARKER: &str = "max_read=1073741824";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A directory to mount on.
@@ -106,7 +109,9 @@ impl MountPoint {
             .context("cannot open /dev/fuse; is the kernel's fuse module loaded?")?;
         let fixed =
             format!("fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other", device.as_raw_fd());
-        let data = CString::new([&[fixed], selinux_options(options)].concat().join(",")).with_context(failed)?;
+        let marker = Vec::from_iter(options.writeback.then(|| WRITEBACK_MARKER.to_owned()));
+        let data =
+            CString::new([&[fixed], &marker[..], selinux_options(options)].concat().join(",")).with_context(failed)?;
         #[allow(clippy::disallowed_methods, reason = "a documented setting for tests")]
         let block_device = std::env::var(FUSEBLK_VARIABLE).ok();
         let (source, fs_type) = block_device.as_deref().map_or((source, FS_TYPE), |path| (path, "fuseblk.brickfs"));
@@ -176,6 +181,7 @@ fn fusermount_options(source: &str, options: &KernelOptions) -> Vec<MountOption>
         (MountFlags::NOSYMFOLLOW, MountOption::CUSTOM("nosymfollow".into())),
     ];
     all.extend(flags.into_iter().filter(|(flag, _)| options.flags.contains(*flag)).map(|(_, option)| option));
+    all.extend(options.writeback.then(|| MountOption::CUSTOM(WRITEBACK_MARKER.to_owned())));
     all.extend(selinux_options(options).iter().cloned().map(MountOption::CUSTOM));
     all
 }

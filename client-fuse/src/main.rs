@@ -14,6 +14,7 @@ mod namespace;
 mod reach;
 mod readahead;
 mod shifts;
+mod unmount_helper;
 mod waiting;
 
 use brickfs_client::stderr_log::print_error;
@@ -25,6 +26,11 @@ const EXIT_MOUNT_FAILURE: u8 = 32;
 const EXIT_USAGE: u8 = 1;
 
 fn main() -> ExitCode {
+    if let [_, first, mountpoint] = &Vec::from_iter(std::env::args_os())[..]
+        && first == unmount_helper::ARGUMENT
+    {
+        return exit_code(unmount_helper::finish_writeback(mountpoint.as_ref()));
+    }
     let plan = match cli::read_arguments(std::env::args_os()) {
         Ok(plan) => plan,
         Err(cli::ArgumentError::Shown(code)) => return ExitCode::from(code),
@@ -36,12 +42,15 @@ fn main() -> ExitCode {
     // A loop device can lie on the volume, and memory reclaim in this process must not wait for its file system. This
     // needs CAP_SYS_RESOURCE. Threads inherit it.
     let _ = rustix::process::configure_io_flusher_behavior(true);
-    let outcome = match &plan {
+    exit_code(match &plan {
         plan if plan.fake => Ok(()),
         plan if plan.remount => daemon::remount(plan),
         plan if plan.foreground => daemon::run_foreground(plan),
         plan => daemon::run_background(plan),
-    };
+    })
+}
+
+fn exit_code(outcome: anyhow::Result<()>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {

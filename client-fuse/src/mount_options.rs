@@ -88,11 +88,13 @@ pub struct KernelOptions {
     pub flags: MountFlags,
     /// SELinux options, as typed.
     pub selinux: Vec<String>,
+    /// The mount has `-o writeback`.
+    pub writeback: bool,
 }
 
 impl Default for KernelOptions {
     fn default() -> KernelOptions {
-        KernelOptions { flags: MountFlags::empty(), selinux: Vec::new() }
+        KernelOptions { flags: MountFlags::empty(), selinux: Vec::new(), writeback: false }
     }
 }
 

@@ -26,6 +26,7 @@ pub mod inode_search;
 #[doc(hidden)]
 pub mod mistakes;
 mod options;
+mod permits;
 pub mod probe;
 mod reconnect;
 mod router;

@@ -13,6 +13,12 @@ pub enum Mistake {
     HidesPowerLoss,
     /// A recall is acknowledged, and the cache keeps the entry.
     IgnoresRecalls,
+    /// A recalled permit is returned before the queued changes have arrived.
+    ReturnsPermitEarly,
+    /// A queued removal does not check that its file is unchanged.
+    RemovesChangedFile,
+    /// fsync does not wait for the backlog.
+    FsyncSkipsBacklog,
 }
 
 #[cfg(feature = "mistakes")]

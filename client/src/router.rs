@@ -17,6 +17,7 @@ use brickfs_common::attr::StatFs;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
+use brickfs_common::writeback::Queued;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
@@ -305,6 +306,12 @@ impl Router {
     /// As `submit_to`, for a request that no program has made yet.
     pub fn prefetch(&self, set: SetId, caller: Caller, fop: Fop, done: Done) {
         let limit = Limit { is_prefetch: true, ..Limit::NONE };
+        self.submit_by(self.client.view.lead(set), (set, limit), caller, fop, done);
+    }
+
+    /// As `submit_to`, for a change from the queue of a mount with `-o writeback`.
+    pub fn submit_queued(&self, (set, queued): (SetId, Queued), caller: Caller, fop: Fop, done: Done) {
+        let limit = Limit { queued: Some(queued), ..Limit::NONE };
         self.submit_by(self.client.view.lead(set), (set, limit), caller, fop, done);
     }
 

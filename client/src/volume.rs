@@ -16,6 +16,7 @@ use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, NodeId, SetId};
 use brickfs_common::leases::{FileVersion, Lease, LeaseEvent};
 use brickfs_common::replicate::position::Position;
+use brickfs_common::writeback::{Offer, Queued, Status};
 use brickfs_transport::round_trips::{Leg, RoundTrip};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -280,6 +281,32 @@ impl Volume {
         if was_reported {
             self.submit(Caller::default(), Fop::Release { object }, Box::new(drop));
         }
+    }
+
+    /// How long a call waits for its servers. `None` for ever.
+    #[doc(hidden)]
+    pub fn timeout(&self) -> Option<Duration> {
+        self.links.first().options.timeout
+    }
+
+    /// Sends a change from the queue of a mount with `-o writeback`. It must not concern a striped file. It has no timeout
+    /// unless a thread waits for it.
+    #[doc(hidden)]
+    pub fn submit_queued(&self, route: (SetId, Queued), caller: Caller, fop: Fop, done: Done) {
+        let done = traced(&fop, done);
+        self.links.submit_queued(route, caller, fop, done);
+    }
+
+    /// Sets the status of such a mount. The nodes learn it within a tick, or from `announce_status`.
+    #[doc(hidden)]
+    pub fn set_status(&self, status: Status) {
+        self.links.first().view.writeback.set(status);
+    }
+
+    /// Tells all nodes the status. `done` gets their offer, unless one that has to know it does not answer.
+    #[doc(hidden)]
+    pub fn announce_status(&self, done: Box<dyn FnOnce(Option<Offer>) + Send>) {
+        crate::permits::announce(&self.links, done);
     }
 
     /// Ends the session; calls that wait fail with EIO. After `use_leases`, the session's callbacks must not call this.

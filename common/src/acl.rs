@@ -49,6 +49,15 @@ pub fn compute_inherited(default_acl: Option<&[u8]>, perm: u32, umask: u32, is_d
     Inherited { perm: bits, access: (entry_count > 3).then_some(access), default: is_directory.then(|| acl.to_vec()) }
 }
 
+/// The permission bits of an access ACL that says no more than they do.
+pub fn mode_of(acl: &[u8]) -> Option<u32> {
+    let (version, entries) = acl.split_first_chunk()?;
+    let ([user, group, other], []) = entries.as_chunks::<8>() else { return None };
+    let bits = |entry: &[u8; 8], tag: u16| (entry[..2] == tag.to_le_bytes()).then_some(u32::from(entry[2] & 7));
+    let mode = bits(user, USER_OBJ)? << 6 | bits(group, GROUP_OBJ)? << 3 | bits(other, OTHER)?;
+    (*version == VERSION.to_le_bytes()).then_some(mode)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,15 @@ pub struct Timestamp {
     pub nsec: u32,
 }
 
+impl Timestamp {
+    /// This much later.
+    pub fn after(self, time: std::time::Duration) -> Timestamp {
+        let nsec = u64::from(self.nsec) + u64::from(time.subsec_nanos());
+        let sec = self.sec.saturating_add_unsigned(time.as_secs().saturating_add(nsec / 1_000_000_000));
+        Timestamp { sec, nsec: (nsec % 1_000_000_000) as u32 }
+    }
+}
+
 /// What an object is.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[allow(missing_docs)] // the names are the file types of inode(7)

@@ -39,3 +39,4 @@ pub mod spliced;
 pub mod stripes;
 pub mod versions;
 pub mod volume_spec;
+pub mod writeback;

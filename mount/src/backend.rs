@@ -3,10 +3,12 @@
 use crate::tables::dir_stream::Sources;
 use brickfs_client::volume::{Caller, Done, Volume};
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::leases::Lease;
+use brickfs_common::name::Name;
 use brickfs_common::quota::report::HAS_QUOTAS;
 use brickfs_common::volume_spec::{Atime, ReadCheck, atime_of, read_check_of};
+use brickfs_common::writeback::{Offer, Queued, Status};
 use std::time::Duration;
 
 /// The methods that take a callback, and `drive` and `close_locally`, are never called under the mount's lock. The others may
@@ -79,6 +81,24 @@ pub trait Backend: Send + Sync {
     fn open_locally(&self, object: ObjectRef);
     /// See `Volume::close_locally`.
     fn close_locally(&self, object: ObjectRef);
+    /// See `Volume::timeout`.
+    fn timeout(&self) -> Option<Duration>;
+    /// See `Volume::submit_queued`.
+    fn submit_queued(&self, route: (SetId, Queued), caller: Caller, fop: Fop, done: Done);
+    /// See `Volume::set_status`.
+    fn set_status(&self, status: Status);
+    /// See `Volume::announce_status`.
+    fn announce_status(&self, done: Box<dyn FnOnce(Option<Offer>) + Send>);
+    /// The set that a new object of this name is made on.
+    fn dentry_set(&self, parent: Gfid, name: &Name) -> SetId;
+    /// False for a client that is confined to a directory, whose gfids are enciphered.
+    fn may_choose_gfids(&self) -> bool {
+        true
+    }
+    /// The size up to which a file is not striped.
+    fn unstriped_bytes(&self) -> u64 {
+        u64::MAX
+    }
 }
 
 impl Backend for Volume {
@@ -183,5 +203,33 @@ impl Backend for Volume {
 
     fn close_locally(&self, object: ObjectRef) {
         Volume::close_locally(self, object);
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        Volume::timeout(self)
+    }
+
+    fn submit_queued(&self, route: (SetId, Queued), caller: Caller, fop: Fop, done: Done) {
+        Volume::submit_queued(self, route, caller, fop, done);
+    }
+
+    fn set_status(&self, status: Status) {
+        Volume::set_status(self, status);
+    }
+
+    fn announce_status(&self, done: Box<dyn FnOnce(Option<Offer>) + Send>) {
+        Volume::announce_status(self, done);
+    }
+
+    fn dentry_set(&self, parent: Gfid, name: &Name) -> SetId {
+        self.map().layout.dentry_set(&parent, name)
+    }
+
+    fn may_choose_gfids(&self) -> bool {
+        self.root().gfid == Gfid::ROOT
+    }
+
+    fn unstriped_bytes(&self) -> u64 {
+        self.map().stripes.map_or(u64::MAX, |stripes| stripes.block_bytes)
     }
 }

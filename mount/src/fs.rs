@@ -87,6 +87,13 @@ impl Fs {
                 }
                 Effect::CloseLocally(object) => self.sender().close_locally(object),
                 Effect::Renew(set) => self.sender().renew_term(set, Box::new(|| ())),
+                Effect::Announce(question, answered) => {
+                    let fs = self.clone();
+                    self.sender().announce_status(Box::new(move |offer| {
+                        question.into_iter().for_each(|question| fs.with(|state| state.take_offer(question, offer)));
+                        answered.fulfil(Ok(()));
+                    }));
+                }
                 Effect::Wake(wake) => wake(),
             }
         }
@@ -114,11 +121,12 @@ impl Fs {
         match route {
             Route::To(None) => self.sender().submit(caller, fop, done),
             Route::To(Some(set)) => self.sender().submit_to(set, caller, fop, done),
+            Route::Queued(set, queued) => self.sender().submit_queued((set, queued), caller, fop, done),
             Route::Prefetch(set) => self.sender().prefetch(set, caller, fop, done),
         }
         match origin {
             Origin::Write { .. } | Origin::Attributes { .. } => self.locked(|state| state.changes.submitted(origin)).1,
-            Origin::Direct(_) | Origin::Unlock { .. } => Vec::new(),
+            Origin::Direct(_) | Origin::Unlock { .. } | Origin::Backlog { .. } => Vec::new(),
         }
     }
 
@@ -208,7 +216,8 @@ impl Fs {
         }
     }
 
-    /// Waits until the queue of changes lets an operation go on. It fails only if the caller is killed.
+    /// Waits until the queue of changes lets an operation go on. It fails if the caller is killed, or has waited for the
+    /// backlog for as long as the mount's timeout.
     pub(crate) async fn barrier(self: &Arc<Self>, caller: Caller, operation: Operation<'_>) -> Result<(), Errno> {
         if self.with(|state| state.expedite(operation)) {
             for wait in self.with(|state| state.barrier(operation, caller.pid)) {

@@ -33,3 +33,4 @@ pub use kernel::{
     ALL_PAGES, BACKGROUND_MAX, Creating, End, Item, Job, Kernel, Lane, Listing, Locking, NO_PAGES, Opened, Span, Told,
     UNKNOWN_ID, Writing,
 };
+pub use ops::DRAIN_XATTR;

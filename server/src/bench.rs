@@ -84,6 +84,7 @@ impl Bricks {
             locks: Vec::new(),
             epochs: Vec::new(),
             reclaimed_in: Vec::new(),
+            writeback: None,
             origin: Origin::default(),
             lowest_unanswered: 1,
         };

@@ -8,6 +8,7 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use brickfs_common::ids::SetId;
 use brickfs_common::leases::FileVersion;
+use brickfs_common::writeback::Queued;
 use brickfs_proto::convert::fops::ClientMessage;
 use brickfs_proto::v1::{self, Op};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,11 +27,23 @@ pub struct Limit {
     pub is_prefetch: bool,
     /// See `CallHeader::version`.
     pub version: Option<FileVersion>,
+    /// See `CallHeader::queued`.
+    pub queued: Option<Queued>,
+    /// It carries `CallHeader::writeback`.
+    pub has_status: bool,
 }
 
 impl Limit {
     /// No limit.
-    pub const NONE: Limit = Limit { patience: None, resend_until: None, fence: 0, is_prefetch: false, version: None };
+    pub const NONE: Limit = Limit {
+        patience: None,
+        resend_until: None,
+        fence: 0,
+        is_prefetch: false,
+        version: None,
+        queued: None,
+        has_status: false,
+    };
 }
 
 /// A call without an answer.

@@ -4,3 +4,4 @@ pub mod leases;
 pub mod lock_use;
 pub mod placement;
 pub mod view;
+pub mod writeback;

@@ -2,6 +2,7 @@
 //! every change brings news. Older news are ignored, because a node may be behind the others.
 
 use super::leases::Leases;
+use super::writeback::Writeback;
 use crate::routing::lock_use::LockUse;
 use crate::routing::placement::{Lead, choose_set};
 use crate::security::tls::Credentials;
@@ -33,6 +34,8 @@ pub(crate) struct VolumeView {
     pub lock_use: LockUse,
     /// Its cache leases.
     pub leases: Leases,
+    /// Its status, if it is a mount with `-o writeback`.
+    pub writeback: Writeback,
 }
 
 #[derive(Default)]

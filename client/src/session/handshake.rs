@@ -85,6 +85,7 @@ impl Session {
             // Those by which what is announced was given to this session.
             epochs: self.view.epochs_of_replicas(),
             reclaimed_in: self.view.reclaimed_in(),
+            writeback: self.view.writeback.tell(&mut state.told_status).map(Box::new),
             origin: Origin {
                 host: Some(rustix::system::uname().nodename().to_string_lossy().into_owned()),
                 pid: Some(std::process::id()),
@@ -188,6 +189,7 @@ impl Session {
             // An old renewal must not contradict the handshake.
             let renewal_fence = state.renewal_fence();
             let fence_of = |call: &v1::Call| if call.op() == v1::Op::Renew { renewal_fence } else { call.fence };
+            let status = self.view.writeback.tell(&mut 0).map(|status| Box::new(v1::WritebackStatus::from(status)));
             let State { pending, outgoing, trouble, later, .. } = &mut *state;
             if Mistake::RenumbersResends.is_planted() {
                 for mut call in pending.take_all() {
@@ -199,6 +201,7 @@ impl Session {
             outgoing.open(pending.resend(epoch_of).map(|call| v1::Call {
                 generation,
                 fence: fence_of(call),
+                writeback: call.writeback.as_ref().and_then(|_| status.clone()),
                 ..call.clone()
             }));
             trouble.clear();

@@ -16,6 +16,10 @@ use brickfs_proto::convert::fops::call_to_wire;
 use brickfs_proto::v1::{self, Op};
 use std::sync::MutexGuard;
 use std::task::{Poll, Waker, ready};
+use std::time::Duration;
+
+/// A program may be waiting for the answer to a status.
+const STATUS_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Session {
     /// The call that `take` takes to be sent. Its data may lie in memory that the node has lent, or are to come there.
@@ -84,6 +88,19 @@ impl Session {
         self.send_within(state, NewCall { set, placed: self.view.place(set), caller, fop }, limit, done);
     }
 
+    /// Tells the node the status of a mount with `-o writeback`. It fails at once if there is no session, whose handshake
+    /// will carry the status.
+    pub(crate) fn tell_status(&self, done: Done) {
+        let state = self.lock();
+        if !state.outgoing.is_open() {
+            drop(state);
+            return done(FopReply::failed(0, Errno::EIO));
+        }
+        let (set, caller) = (SetId(0), Caller::default());
+        let limit = Limit { patience: Some(STATUS_PATIENCE), has_status: true, ..Limit::NONE };
+        self.send_within(state, NewCall { set, placed: self.view.place(set), caller, fop: Fop::Renew }, limit, done);
+    }
+
     pub(super) fn send(&self, state: MutexGuard<'_, State>, new: NewCall, done: Done) {
         self.send_within(state, new, Limit::NONE, done);
     }
@@ -93,6 +110,8 @@ impl Session {
         // A release has no timeout, because the object would stay open on the server if it were given up. A request for
         // a lock waits as long as there is a server.
         let is_patient = matches!(new.fop, Fop::Release { .. }) || lock.is_some_and(|call| call.waits);
+        // Giving up a change whose program has been answered would lose it.
+        let is_patient = is_patient || limit.queued.is_some() && new.caller.pid == 0;
         let timeout = self.options.timeout.into_iter().chain(limit.patience).min().filter(|_| !is_patient);
         if state.is_shut_down || state.pending.len().max(state.outgoing.len()) >= PENDING_MAX {
             drop(state);
@@ -132,7 +151,7 @@ impl Session {
     /// Numbers and keeps a call; answers whom to wake to have it sent.
     pub(super) fn push(&self, state: &mut State, new: NewCall, limit: Limit, done: Done) -> Option<Waker> {
         let NewCall { set, placed: Placed { generation, epoch, lead, .. }, caller, fop } = new;
-        let Limit { patience: timeout, resend_until, fence, is_prefetch, version } = limit;
+        let Limit { patience: timeout, resend_until, fence, is_prefetch, version, queued, has_status } = limit;
         let (open_effect, lock) = (OpenEffect::of(&fop), LockCall::of(&fop));
         let since = clock::now();
         let (request, lowest_unanswered) = state.pending.next_numbers();
@@ -147,6 +166,8 @@ impl Session {
             gid: caller.gid,
             is_prefetch,
             version,
+            queued,
+            writeback: has_status.then(|| self.view.writeback.tell(&mut state.told_status)).flatten().map(Box::new),
             fence: if matches!(fop, Fop::Renew) { state.renewal_fence() } else { fence },
         };
         let mut call = call_to_wire(&header, self.without_descriptor(fop, lead));

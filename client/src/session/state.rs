@@ -99,6 +99,8 @@ pub(super) struct State {
     pub renewed: Option<Instant>,
     /// The node was last told that this client may have locks.
     pub has_told_locks: bool,
+    /// The version of the write-back status that the node was last told.
+    pub told_status: u64,
     pub lease: Duration,
     /// What the node has passed over this session is not to be read any more.
     pub are_files_void: bool,

@@ -33,6 +33,7 @@ impl Session {
         }
         leases::tick(self, now);
         self.renew(now);
+        self.update_status();
         if let Some(on_tick) = self.on_tick.get() {
             on_tick(now);
         }
@@ -114,6 +115,9 @@ impl Session {
     pub(super) fn abandon(&self, mut state: MutexGuard<'_, State>, given_up: &[PendingCall]) {
         let mut to_ask = Vec::new();
         for pending in given_up {
+            if pending.call.writeback.is_some() {
+                state.told_status = 0;
+            }
             let request = pending.call.request;
             let was_sent = !state.outgoing.take_back(request);
             if was_sent {
@@ -132,6 +136,14 @@ impl Session {
         }
         self.ask_for_locks(state, to_ask);
         leases::abandon(self, given_up);
+    }
+
+    /// Tells the node of a write-back status that it may have missed.
+    fn update_status(&self) {
+        let told = self.lock().told_status;
+        if told < self.view.writeback.version() {
+            self.tell_status(Box::new(drop));
+        }
     }
 
     /// Whether this session holds a lock or asks for one.
@@ -157,10 +169,10 @@ impl Session {
     }
 }
 
-/// The number of failed calls to each set, without prefetches and reads for backups: no program sees their failure.
+/// The number of failed calls to each set, without prefetches, statuses and reads for backups: no program sees their failure.
 fn count_operations<'a>(failed: impl Iterator<Item = &'a Call>) -> BTreeMap<u32, usize> {
     let mut counts: BTreeMap<u32, usize> = BTreeMap::new();
-    for call in failed.filter(|call| !call.is_prefetch && call.version.is_none()) {
+    for call in failed.filter(|call| !call.is_prefetch && call.version.is_none() && call.writeback.is_none()) {
         *counts.entry(call.set).or_default() += 1;
     }
     counts

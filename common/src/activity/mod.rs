@@ -5,6 +5,7 @@
 pub mod operations;
 
 use crate::ids::{BrickId, ClientId, Gfid, SetId};
+use crate::writeback::Failures;
 use operations::OperationStats;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -118,6 +119,9 @@ pub struct MountReport {
     /// Its cache leases, counted since it last connected to each node.
     #[serde(default)]
     pub leases: LeaseCounts,
+    /// Its queued changes that have failed. Only a mount with `-o writeback` has this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writeback_failures: Option<Failures>,
     /// Its traffic since the nodes first saw it.
     pub total: Traffic,
     /// Its recent traffic.
@@ -243,6 +247,8 @@ impl MountReport {
         self.nodes.sort_unstable();
         self.open_files += other.open_files;
         self.leases = [self.leases, other.leases].into_iter().sum();
+        let failures = self.writeback_failures.take().into_iter().chain(other.writeback_failures);
+        self.writeback_failures = failures.max_by_key(|failures| failures.count);
         self.total += other.total;
         self.per_second += other.per_second;
     }

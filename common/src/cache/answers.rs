@@ -17,6 +17,13 @@ struct Covered {
     reply: FopReply,
     sets: Vec<SetId>,
     lease: Option<LeaseId>,
+    is_predicted: bool,
+}
+
+impl Covered {
+    fn by(sets: Vec<SetId>, reply: FopReply) -> Covered {
+        Covered { reply, sets, lease: None, is_predicted: false }
+    }
 }
 
 fn with_attr(attr: &Attr) -> FopReply {
@@ -33,6 +40,15 @@ fn lacks_xattr(attr: &Attr, name: &[u8]) -> bool {
         b"security.capability" => !attr.has_capability,
         b"system.posix_acl_access" | b"system.posix_acl_default" => !attr.has_acl,
         _ => false,
+    }
+}
+
+/// The reply to a request that needs only an object's attributes.
+pub fn reply_from_attr(attr: &Attr, fop: &Fop) -> Option<FopReply> {
+    match fop {
+        Fop::Lookup { .. } | Fop::GetAttr { .. } => Some(with_attr(attr)),
+        Fop::GetXattr { name, .. } if lacks_xattr(attr, name) => Some(with_result(Err(Errno::ENODATA))),
+        _ => None,
     }
 }
 
@@ -68,10 +84,10 @@ impl Cache {
     /// Like `answer`, for a caller that renews no terms.
     pub fn peek(&self, set: Option<SetId>, fop: &Fop, now: Instant) -> Cached {
         let mut otherwise = Cached::Miss;
-        if let Some(Covered { reply, mut sets, lease }) = self.covered(set, fop, now) {
+        if let Some(Covered { reply, mut sets, lease, is_predicted }) = self.covered(set, fop, now) {
             if sets.iter().all(|set| self.is_running(*set, now)) {
                 sets.retain(|set| self.terms.get(set).is_some_and(|it| !it.is_renewing && it.until < now + TERM / 2));
-                return Cached::Hit(Hit { reply, as_of: now, is_current: true, lease, renew: sets });
+                return Cached::Hit(Hit { reply, as_of: now, is_current: true, is_predicted, lease, renew: sets });
             }
             if sets.iter().all(|set| self.terms.contains_key(set)) {
                 sets.retain(|set| !self.is_running(*set, now));
@@ -79,9 +95,14 @@ impl Cache {
             }
         }
         match self.recent(fop).filter(|(_, as_of)| !self.kernel_timeout(*as_of, now).is_zero()) {
-            Some((reply, as_of)) => {
-                Cached::Hit(Hit { reply, as_of, is_current: false, lease: None, renew: Vec::new() })
-            }
+            Some((reply, as_of)) => Cached::Hit(Hit {
+                reply,
+                as_of,
+                is_current: false,
+                is_predicted: false,
+                lease: None,
+                renew: Vec::new(),
+            }),
             None => otherwise,
         }
     }
@@ -104,13 +125,17 @@ impl Cache {
                 Some(child) => child,
                 None => {
                     let sets = self.sets_that_deny(gfid, name, now)?;
-                    return Some(Covered { reply: with_result(Err(Errno::ENOENT)), sets, lease: None });
+                    return Some(Covered::by(sets, with_result(Err(Errno::ENOENT))));
                 }
             },
             _ => gfid,
         };
-        let (object, lease) = self.settled(gfid, now)?;
-        Some(Covered { reply: reply_from(object, fop)?, sets: vec![lease.set], lease: Some(LeaseId(lease.received)) })
+        let (object, lease) = self.leased(gfid, now)?;
+        if let Some(reply) = object.predicted.as_ref().and_then(|attr| reply_from_attr(attr, fop)) {
+            return Some(Covered { is_predicted: true, ..Covered::by(vec![lease.set], reply) });
+        }
+        let reply = reply_from(object, fop).filter(|_| !self.changes.is_in_flight(Subject::Object(gfid)))?;
+        Some(Covered { lease: Some(LeaseId(lease.received)), ..Covered::by(vec![lease.set], reply) })
     }
 
     /// The sets whose leases show that a name is absent: its dentry set, or all sets with their listings.
@@ -132,7 +157,7 @@ impl Cache {
         let (after, limit, plus) = page;
         if self.retired.contains(&set) {
             let reply = with_result(Ok(Answer::Entries { entries: Vec::new(), end: true }));
-            return Some(Covered { reply, sets: Vec::new(), lease: None });
+            return Some(Covered::by(Vec::new(), reply));
         }
         if self.changes.is_in_flight(Subject::Object(directory)) {
             return None;
@@ -142,7 +167,7 @@ impl Cache {
             let (object, _) = self.settled(entry.gfid, now).filter(|(_, lease)| lease.set == set)?;
             entry.attr = Some(object.leased_attr()?.clone());
         }
-        Some(Covered { reply: with_result(Ok(Answer::Entries { entries, end })), sets: vec![set], lease: None })
+        Some(Covered::by(vec![set], with_result(Ok(Answer::Entries { entries, end }))))
     }
 
     /// A reply that no lease covers, and the time at which it was true.

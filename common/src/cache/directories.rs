@@ -94,6 +94,12 @@ impl Share {
         self.listing.as_ref().is_some_and(lacks_it)
     }
 
+    /// Whether the listing is complete, and all its names pass a test.
+    pub fn lists_only(&self, test: impl Fn(&Name) -> bool) -> bool {
+        let passes = |it: &Listing| it.entries.names.keys().all(|(_, name)| name.as_ref().is_some_and(&test));
+        self.listing.as_ref().is_some_and(|listing| listing.last_cookie == u64::MAX && passes(listing))
+    }
+
     /// Adds the page after the cookie `after`. A set continues a listing in the names that it read for a first page, so a
     /// later page counts only if it was requested after the cached first page had arrived.
     pub fn add_page(&mut self, after: u64, (entries, is_last): (&[DirEntry], bool), (requested, received): (u64, u64)) {

@@ -24,12 +24,14 @@ mod bounded;
 mod directories;
 mod objects;
 mod own_changes;
+mod predictions;
 mod replies;
 #[cfg(test)]
 mod tests;
 
+pub use answers::reply_from_attr;
 pub use backup_reads::{BACKUP_PATIENCE, BackupRead};
-pub use replies::{FILE_BYTES_MAX, Ticket};
+pub use replies::{FILE_BYTES_MAX, Ticket, changed_names};
 
 use crate::attr::{Attr, Kind};
 use crate::fop::{Fop, FopReply, ObjectRef};
@@ -74,6 +76,8 @@ pub struct Hit {
     pub as_of: Instant,
     /// It is current, and not merely recent.
     pub is_current: bool,
+    /// It has attributes from `Cache::predict`.
+    pub is_predicted: bool,
     /// The lease on the object that it describes.
     pub lease: Option<LeaseId>,
     /// Sets whose terms are half over, and should be renewed in the background. Each term is named once.

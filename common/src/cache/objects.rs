@@ -54,6 +54,8 @@ pub struct Seen {
 pub struct Object {
     pub lease: Option<Held>,
     pub seen: Option<Seen>,
+    /// See `Cache::predict`.
+    pub predicted: Option<Box<Attr>>,
     /// Its kind and link count under this lease. The mount's changes of the count end the lease.
     pub links: Option<(Kind, u32)>,
     names: Vec<(Gfid, Name)>,
@@ -112,7 +114,7 @@ impl Object {
         }
     }
 
-    /// Drops all but the lease and the names.
+    /// Drops all but the lease, the names and the prediction.
     pub fn clear(&mut self) {
         (self.seen, self.replies, self.data) = (None, Vec::new(), None);
         self.is_below_mark = false;

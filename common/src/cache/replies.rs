@@ -48,7 +48,7 @@ struct Arrival<'a> {
 }
 
 /// The names that a request adds or removes.
-pub(super) fn changed_names(fop: &Fop) -> Vec<(Gfid, &Name)> {
+pub fn changed_names(fop: &Fop) -> Vec<(Gfid, &Name)> {
     match fop {
         Fop::Make { making: Making::UnnamedFile, .. } => Vec::new(),
         Fop::Make { parent, name, .. }

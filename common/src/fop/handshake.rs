@@ -5,6 +5,7 @@ use crate::activity::Origin;
 use crate::ids::{ClientId, ClusterId, Gfid, NodeId, VolumeId};
 use crate::lock_proofs::LockProof;
 use crate::locks::HeldLock;
+use crate::writeback::Status;
 use bytes::Bytes;
 
 /// The session's first message. Its wire form is fixed for life.
@@ -39,6 +40,8 @@ pub struct Hello {
     pub reclaimed_in: Vec<u64>,
     /// The client's host and release, for reports.
     pub origin: Origin,
+    /// The status of a mount with `-o writeback`.
+    pub writeback: Option<Box<Status>>,
 }
 
 /// A lock as a session handshake announces it.

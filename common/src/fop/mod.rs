@@ -14,6 +14,7 @@ use crate::ids::{Gfid, SetId};
 use crate::leases::FileVersion;
 use crate::locks::{HeldLock, LockKind, LockRange};
 use crate::name::Name;
+use crate::writeback::{Queued, Status};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
@@ -55,6 +56,10 @@ pub struct CallHeader {
     pub is_prefetch: bool,
     /// Marks a read for a backup, which serves exactly this version or refuses.
     pub version: Option<FileVersion>,
+    /// Marks a change from the queue of a mount with `-o writeback`.
+    pub queued: Option<Queued>,
+    /// With `Fop::Renew`: the status of such a mount. The answer is an encoded `writeback::Offer`.
+    pub writeback: Option<Box<Status>>,
 }
 
 /// What `Fop::Make` makes.

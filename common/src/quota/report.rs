@@ -154,6 +154,12 @@ impl Room {
         Some(Room { limit, free: Usage { bytes: free_bytes, inodes: free_inodes } })
     }
 
+    /// The free space that a mount may fill with queued changes. The rest is left for what other mounts write meanwhile.
+    pub fn for_queued_changes(self) -> Usage {
+        let bytes = (self.limit.bytes / 10).clamp(32 << 20, 4 << 30);
+        self.free - Usage { bytes, inodes: (self.limit.inodes / 10).clamp(2_048, 100_000) }
+    }
+
     /// What `df` shows of a volume below these quotas.
     pub fn restrict(self, mut space: StatFs) -> StatFs {
         if self.limit.bytes != u64::MAX {

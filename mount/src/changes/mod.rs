@@ -9,26 +9,38 @@
 //! | Part | Decides |
 //! |---|---|
 //! | `WriteQueues` | when a queued write is sent, merged or answered |
+//! | `backlog`, `claims` | when a change is sent whose program was answered at once (`-o writeback`) |
 //! | `order` | what an operation has to wait for |
 //! | `durability` | whether acknowledged changes are durable or lost |
-//! | `reports` | which call gets the error of a change that its program believes done |
+//! | `reports`, `late_failures` | which call gets the error of a change that its program believes done |
 //!
 //! Events go in through the methods, and `next_step` gives out what the driver has to do. `W` answers a waiting caller.
 
+mod backlog;
+mod claims;
 mod durability;
+mod late_failures;
 mod order;
 mod reports;
 
 use crate::tables::Tables;
+use crate::tables::private::PrivateTrees;
+use backlog::{Backlog, Event};
+pub use backlog::{Entry, Guard, Place};
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Action, Change, Piece, PieceId, Range, Setting, Waiter, Write, WriteQueues};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply};
-use brickfs_common::ids::Gfid;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::name::Name;
+use brickfs_common::writeback::{Queued, Tag};
+use claims::{Claims, Subject};
 use durability::Durability;
 pub use durability::History;
+use late_failures::LateFailures;
+pub use late_failures::Reporter;
 pub use order::Operation;
-use order::Rule;
+use order::{Backlogged, Rule};
 use reports::Reports;
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
@@ -37,6 +49,10 @@ use std::time::Instant;
 pub enum Step<W> {
     /// Send a queued change like any other request, and then call `submitted`.
     Send(Caller, Fop, Origin),
+    /// Send a change from the backlog.
+    SendQueued(Caller, Fop, Origin, (SetId, Queued)),
+    /// A change from the backlog has failed. The flag is set for the mount's first.
+    Failed(Box<Entry>, bool),
     /// Answer a write with its length, or end a wait with 0.
     Answer(W, Result<u32, Errno>),
     /// The kernel's pages of this inode hold a write that has failed.
@@ -54,6 +70,8 @@ pub enum Origin {
     Attributes { ino: u64, number: u64 },
     /// The unlock that follows the last close of a descriptor. No program waits for it.
     Unlock { ino: u64, owner: u64 },
+    /// A change from the backlog.
+    Backlog { number: u64, handle: Option<u64> },
 }
 
 /// A request between `sent` and `acknowledged`.
@@ -89,12 +107,15 @@ pub struct Changes<W> {
     unlocks: HashMap<(u64, u64), (usize, Vec<W>)>,
     durability: Durability,
     reports: Reports,
+    /// It never has a change of a file that `writes` has one of.
+    backlog: Backlog<W>,
+    late_failures: LateFailures,
 }
 
 impl<W> Default for Changes<W> {
     fn default() -> Self {
-        let (writes, actions, unlocks, durability, reports) = Default::default();
-        Changes { writes, actions, unlocks, durability, reports }
+        let (writes, actions, unlocks, durability, reports, backlog, late_failures) = Default::default();
+        Changes { writes, actions, unlocks, durability, reports, backlog, late_failures }
     }
 }
 
@@ -115,7 +136,34 @@ impl<W> Changes<W> {
         self.actions.extend(self.writes.unplug());
     }
 
+    /// Adds a change to the backlog.
+    pub fn queue(&mut self, entry: Entry, now: Instant) {
+        self.backlog.push(self.writes.number_other(), entry, now);
+    }
+
     pub fn next_step(&mut self) -> Option<Step<W>> {
+        let Some(event) = self.backlog.next_event() else { return self.next_write_step() };
+        Some(match event {
+            Event::Send { number, caller, fop, home, queued, handle } => {
+                let origin = Origin::Backlog { number, handle };
+                if fop.is_mutation() {
+                    Step::SendQueued(caller, fop, origin, (home, queued))
+                } else {
+                    Step::Send(caller, fop, origin)
+                }
+            }
+            Event::Answer(waiter, result) => Step::Answer(waiter, result),
+            Event::Failed(entry, errno) => {
+                let is_first = self.late_failures.first_error().is_none();
+                self.late_failures.add(&entry, errno);
+                self.reports.fail_mount(errno);
+                entry.damaged().into_iter().for_each(|file| self.reports.fail_file(file, errno));
+                Step::Failed(entry, is_first)
+            }
+        })
+    }
+
+    fn next_write_step(&mut self) -> Option<Step<W>> {
         loop {
             match self.actions.pop_front()? {
                 Action::Answer(waiter, result) => return Some(Step::Answer(waiter, result)),
@@ -156,7 +204,11 @@ impl<W> Changes<W> {
             self.unlocks.entry((ino, owner)).or_default().0 += 1;
         }
         if let Some(history) = history {
-            let number = if let Origin::Write { id, .. } = origin { id.number() } else { self.writes.number_other() };
+            let number = match origin {
+                Origin::Write { id, .. } => id.number(),
+                Origin::Backlog { number, .. } => number,
+                _ => self.writes.number_other(),
+            };
             ticket.unsynced = self.durability.sent(fop, number, history).map(|file| (file, number, history.session));
         }
         ticket
@@ -167,7 +219,7 @@ impl<W> Changes<W> {
         self.actions.extend(match origin {
             Origin::Write { ino, id, .. } => self.writes.submitted(ino, id),
             Origin::Attributes { ino, number } => self.writes.set_submitted(ino, number),
-            Origin::Direct(_) | Origin::Unlock { .. } => Vec::new(),
+            Origin::Direct(_) | Origin::Unlock { .. } | Origin::Backlog { .. } => Vec::new(),
         });
     }
 
@@ -183,9 +235,12 @@ impl<W> Changes<W> {
             (other, _) => other.as_ref().map(|_| 0).map_err(|errno| *errno),
         };
         self.end_queued(origin, is_unattended, result);
+        if let Origin::Backlog { number, .. } = origin {
+            self.backlog.answered(number, reply);
+        }
         let (file, number, session) = unsynced.filter(|_| reply.result.is_ok())?;
         let handle = match origin {
-            Origin::Direct(handle) => handle,
+            Origin::Direct(handle) | Origin::Backlog { handle, .. } => handle,
             Origin::Write { handle, .. } => Some(handle),
             Origin::Attributes { .. } | Origin::Unlock { .. } => None,
         };
@@ -195,7 +250,7 @@ impl<W> Changes<W> {
 
     fn end_queued(&mut self, origin: Origin, is_unattended: bool, result: Result<u32, Errno>) {
         let actions = match origin {
-            Origin::Direct(_) => return,
+            Origin::Direct(_) | Origin::Backlog { .. } => return,
             Origin::Unlock { ino, owner } => return self.end_unlock((ino, owner)),
             Origin::Write { ino, id, .. } => self.writes.answered(ino, id, result),
             Origin::Attributes { ino, number } => self.writes.set(ino, number, result.map(drop)),
@@ -220,7 +275,43 @@ impl<W> Changes<W> {
 /// What waits for what.
 impl<W> Changes<W> {
     /// Sends what an operation has to follow. Returns false if the operation certainly need not wait.
-    pub fn expedite(&mut self, operation: Operation<'_>, tables: &Tables, now: impl FnOnce() -> Instant) -> bool {
+    pub fn expedite(
+        &mut self,
+        operation: Operation<'_>,
+        (tables, private): (&Tables, &PrivateTrees),
+        now: impl Fn() -> Instant,
+    ) -> bool {
+        let is_backlogged = self.backlog.len() > 0 && self.backlogged(operation, (tables, private), now()).is_some();
+        self.expedite_writes(operation, tables, now) || is_backlogged
+    }
+
+    /// The changes in the backlog that an operation has to wait for now: their claims, and the number that they are below.
+    fn backlogged(
+        &self,
+        operation: Operation<'_>,
+        (tables, private): (&Tables, &PrivateTrees),
+        now: Instant,
+    ) -> Option<(Option<Claims>, u64)> {
+        let (claims, before) = match operation.backlogged(tables, private)? {
+            Backlogged::Conflicting(claims) => (Some(claims), self.backlog.end_number()),
+            Backlogged::All => (None, self.backlog.end_number()),
+            Backlogged::Overflow if !self.backlog.is_full(now) => return None,
+            Backlogged::Overflow | Backlogged::Oldest => (None, self.backlog.oldest_end()),
+        };
+        self.backlog.blocks(claims.as_ref(), before).then_some((claims, before))
+    }
+
+    /// Whether a request conflicts with a change in the backlog. `tag` is that of the mount's permit.
+    pub fn delays(&self, fop: &Fop, tag: Option<Tag>) -> bool {
+        self.backlog.len() > 0 && self.backlog.blocks(Some(&claims::of_request(fop, tag)), u64::MAX)
+    }
+
+    /// Makes a request wait that it `delays`.
+    pub fn delay(&mut self, (fop, tag): (&Fop, Option<Tag>), since: (u32, Instant), waiter: W) {
+        self.backlog.wait((Some(claims::of_request(fop, tag)), self.backlog.end_number()), since, waiter);
+    }
+
+    fn expedite_writes(&mut self, operation: Operation<'_>, tables: &Tables, now: impl FnOnce() -> Instant) -> bool {
         if self.writes.busy().next().is_none() && self.unlocks.is_empty() {
             return false;
         }
@@ -239,10 +330,13 @@ impl<W> Changes<W> {
     pub fn barrier(
         &mut self,
         (operation, pid): (Operation<'_>, u32),
-        (tables, files_move): (&Tables, bool),
+        (tables, private, files_move): (&Tables, &PrivateTrees, bool),
         now: Instant,
         mut waiter: impl FnMut() -> W,
     ) {
+        if let Some(changes) = self.backlogged(operation, (tables, private), now) {
+            self.backlog.wait(changes, (pid, now), waiter());
+        }
         let all = Range::ALL;
         let (inodes, range): (Vec<u64>, _) = match operation.rule(tables, now) {
             Rule::Ignore | Rule::SendAll => return,
@@ -267,6 +361,28 @@ impl<W> Changes<W> {
         self.writes.is_busy(ino)
     }
 
+    /// Whether the backlog has a change of an object, or of a name in it.
+    pub fn is_queued(&self, gfid: Gfid) -> bool {
+        self.backlog.is_busy(gfid)
+    }
+
+    pub fn has_queued_name(&self, directory: Gfid, name: &Name) -> bool {
+        self.backlog.has(&Subject::Name(directory, name.clone()))
+    }
+
+    pub fn backlog_len(&self) -> usize {
+        self.backlog.len()
+    }
+
+    pub fn is_backlog_full(&self, now: Instant) -> bool {
+        self.backlog.is_full(now)
+    }
+
+    /// Fails the programs that have waited for the backlog since `before` or longer. Its changes never time out.
+    pub fn time_out(&mut self, before: Instant) {
+        self.backlog.fail_waits(Errno::EIO, |_, since| since <= before);
+    }
+
     /// The size of a file's plugged write, if nothing else is queued for it.
     pub fn plugged_bytes(&self, ino: u64) -> Option<usize> {
         self.writes.plugged_bytes(ino)
@@ -274,12 +390,13 @@ impl<W> Changes<W> {
 
     /// The threads that have waited since `before` or longer.
     pub fn waiting_threads(&self, before: Instant) -> Vec<u32> {
-        self.writes.waiting_pids(before)
+        self.writes.waiting_pids(before).into_iter().chain(self.backlog.waiting_threads(before)).collect()
     }
 
     /// Ends the waits of these threads with EINTR.
     pub fn interrupt(&mut self, pids: &[u32]) {
         self.actions.extend(self.writes.interrupt(pids));
+        self.backlog.fail_waits(Errno::EINTR, |pid, _| pids.contains(&pid));
     }
 
     /// The numbers of busy files and of unsynced ones.
@@ -306,7 +423,16 @@ impl<W> Changes<W> {
 
     /// Fails a write with the error of an earlier one.
     pub fn check_write(&mut self, handle: u64) -> Result<(), Errno> {
-        self.writes.take_error(handle).map_or(Ok(()), Err)
+        self.writes.take_error(handle).map_or_else(|| self.reports.show_late_error(handle), Err)
+    }
+
+    pub fn late_failures(&self) -> &LateFailures {
+        &self.late_failures
+    }
+
+    /// Fails a call once if a change from the backlog has failed that concerns its object, or anything below it.
+    pub fn take_late_failure(&mut self, gfid: Gfid, reporter: Reporter) -> Result<(), Errno> {
+        self.late_failures.take(gfid, reporter)
     }
 
     /// Whether a file's servers may have lost power since they last answered for it. A close has to ask them then.
@@ -349,7 +475,8 @@ impl<W> Changes<W> {
         let lost = self.durability.synced(file, point.newest, reply, losses);
         let lost = self.report_loss(file, lost);
         let synced = reply.result.clone().and_then(|_| self.reports.end_fsync(file, handle));
-        (self.check_write(handle).and(synced), lost)
+        let late = self.reports.take_late_error(handle).and(self.late_failures.take(file, Reporter::Fsync));
+        (late.and(self.check_write(handle)).and(synced), lost)
     }
 
     /// Whether a set may have lost power since a directory was changed. Its fsync has to hear from every set then.

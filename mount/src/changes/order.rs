@@ -1,6 +1,9 @@
-//! What each operation has to wait for (PROTOCOL 32). Operations that are not listed ignore the queue.
+//! What each operation has to wait for (PROTOCOL 32). Operations that are not listed ignore the queued writes.
+//! Every request also waits for the changes in the backlog that it conflicts with (`claims`).
 
+use super::claims::{Claims, of_object};
 use crate::tables::Tables;
+use crate::tables::private::PrivateTrees;
 use crate::tables::xattr_names::{ACCESS_ACL, CAPABILITY};
 use brickfs_client::mistakes::Mistake;
 use brickfs_client::write_behind::Range;
@@ -40,6 +43,22 @@ pub enum Operation<'a> {
     Close(u64),
     /// syncfs, `brickctl volume sync` and unmounting.
     FlushMount,
+    /// Queues a write that does not go into the backlog.
+    Write(u64),
+    FsyncDir,
+    /// Adds a change to the backlog.
+    Queue,
+    /// Waits for the oldest changes in the backlog.
+    Drain,
+}
+
+/// The changes in the backlog that an operation waits for before it makes any request.
+pub enum Backlogged {
+    Conflicting(Claims),
+    All,
+    /// The oldest, if there is no room.
+    Overflow,
+    Oldest,
 }
 
 /// A relation to the changes that are queued or unanswered when the operation begins.
@@ -89,6 +108,24 @@ impl Operation<'_> {
             // An unlock or a downgrade lets others see the file.
             Operation::Lock(ino, _) => wait(ino),
             Operation::FlushMount => Rule::WaitForAll,
+            Operation::Write(_) | Operation::FsyncDir | Operation::Queue | Operation::Drain => Rule::Ignore,
         }
+    }
+
+    pub(super) fn backlogged(self, tables: &Tables, private: &PrivateTrees) -> Option<Backlogged> {
+        let ordinary = |ino| tables.object(ino).filter(|object| private.get(object.gfid).is_none());
+        Some(match self {
+            Operation::Queue => Backlogged::Overflow,
+            Operation::Drain => Backlogged::Oldest,
+            Operation::FsyncDir if Mistake::FsyncSkipsBacklog.is_planted() => return None,
+            // These report the failures below a directory.
+            Operation::FlushMount | Operation::FsyncDir | Operation::Rename(_) => Backlogged::All,
+            // The next holder of a lock relies on everything that was done under it.
+            Operation::Lock(_, None | Some(LockKind::Shared)) => Backlogged::All,
+            Operation::Close(ino) if tables.has_locks(ino) => Backlogged::All,
+            Operation::Close(ino) | Operation::Write(ino) => Backlogged::Conflicting(of_object(ordinary(ino)?.gfid)),
+            Operation::Link(ino) => Backlogged::Conflicting(of_object(tables.object(ino)?.gfid)),
+            _ => return None,
+        })
     }
 }

@@ -4,6 +4,7 @@
 //! | Event | Reported by |
 //! |---|---|
 //! | a queued change fails | the next write, fsync or close of each descriptor with queued changes (`WriteQueues`), and syncfs |
+//! | a change from the backlog fails | the writes and the close of each open descriptor until its next fsync, syncfs, and `late_failures` |
 //! | a file's changes are lost | an fsync of each open descriptor, a close of one that wrote, or else a later descriptor's fsync |
 //! | any change is lost | syncfs |
 //! | a file's locks are lost | all I/O through its open descriptors |
@@ -21,6 +22,8 @@ struct Descriptor {
     has_lost_locks: bool,
     /// A loss to report, and whether this descriptor made a lost change.
     loss: Option<bool>,
+    /// The error of a change from the backlog.
+    late_error: Option<Errno>,
 }
 
 /// See the module.
@@ -41,7 +44,7 @@ fn fail_if(is_failed: bool) -> Result<(), Errno> {
 
 impl Reports {
     pub fn open(&mut self, handle: u64, file: Gfid) {
-        self.descriptors.insert(handle, Descriptor { file, has_lost_locks: false, loss: None });
+        self.descriptors.insert(handle, Descriptor { file, has_lost_locks: false, loss: None, late_error: None });
     }
 
     pub fn release(&mut self, handle: u64) {
@@ -54,6 +57,21 @@ impl Reports {
 
     pub fn check_descriptor(&self, handle: u64) -> Result<(), Errno> {
         fail_if(self.descriptors.get(&handle).is_some_and(|it| it.has_lost_locks))
+    }
+
+    /// A change of a file from the backlog has failed.
+    pub fn fail_file(&mut self, file: Gfid, errno: Errno) {
+        self.descriptors.values_mut().filter(|it| it.file == file).for_each(|it| it.late_error = Some(errno));
+    }
+
+    /// That error, for a write or a close.
+    pub fn show_late_error(&self, handle: u64) -> Result<(), Errno> {
+        self.descriptors.get(&handle).and_then(|it| it.late_error).map_or(Ok(()), Err)
+    }
+
+    /// The same for an fsync.
+    pub fn take_late_error(&mut self, handle: u64) -> Result<(), Errno> {
+        self.descriptors.get_mut(&handle).and_then(|it| it.late_error.take()).map_or(Ok(()), Err)
     }
 
     /// The changes that `writers` made to a file are lost.
@@ -76,6 +94,7 @@ impl Reports {
     }
 
     pub fn end_close(&self, handle: u64) -> Result<(), Errno> {
+        self.show_late_error(handle)?;
         fail_if(self.descriptors.get(&handle).is_some_and(|it| it.loss == Some(true)))
     }
 

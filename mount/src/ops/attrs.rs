@@ -5,7 +5,7 @@ use crate::fs::Fs;
 use crate::kernel::Told;
 use crate::promise::wait_for;
 use brickfs_client::volume::Caller;
-use brickfs_common::attr::{SetAttr, StatFs};
+use brickfs_common::attr::{Kind, SetAttr, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop};
 use brickfs_common::quota::report::{self as quota, Room};
@@ -40,7 +40,9 @@ impl Fs {
         let Some(found) = self.consult(None, &Fop::GetAttr { object: object? }).await else { return Ok(None) };
         self.with(|state| {
             let is_current = !state.changes.is_busy(ino) && state.tables.is_unchanged_since(ino, found.asked);
-            is_current.then(|| state.tell_attr(ino, found)).transpose()
+            let is_predicted_directory =
+                found.asked.is_predicted && found.attr().is_ok_and(|it| it.kind == Kind::Directory);
+            (is_current || is_predicted_directory).then(|| state.tell_attr(ino, found)).transpose()
         })
     }
 
@@ -68,6 +70,11 @@ impl Fs {
         }
         if self.backend.is_read_without_lease() {
             return Err(Errno::EROFS);
+        }
+        if self.has_writeback()
+            && let Some(told) = Box::pin(self.set_private_attr(caller, ino, set)).await?
+        {
+            return Ok(told);
         }
         if let Some(told) = self.with(|state| state.queue_attributes(caller, ino, set)) {
             return Ok(told);

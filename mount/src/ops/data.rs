@@ -20,6 +20,11 @@ const SMALL_READ_BYTES: u32 = 16 << 10;
 impl Fs {
     /// Writes. It returns when the write is queued, or with its result if the descriptor asks for that.
     pub async fn write(self: &Arc<Self>, caller: Caller, write: Writing) -> Result<u32, Errno> {
+        if self.has_writeback()
+            && let Some(written) = Box::pin(self.write_private(caller, &write)).await?
+        {
+            return Ok(written);
+        }
         self.with(|state| state.queue_write(caller, write))?.await
     }
 
@@ -69,7 +74,7 @@ impl Fs {
                 Ok(file) => (file.object, !file.direct),
                 Err(_) => (state.object(ino)?, false),
             };
-            let is_busy = state.changes.is_busy(ino);
+            let is_busy = state.changes.is_busy(ino) || state.changes.is_queued(object.gfid);
             let known = (is_cached && !is_busy).then(|| state.read_from_memory(caller, object, at)).flatten();
             Ok::<_, Errno>((object, is_cached, is_busy, known))
         })?;

@@ -6,7 +6,7 @@ use crate::kernel::{Creating, Opened, Told};
 use crate::promise::wait_for;
 use crate::state::{Answered, Reopen, State, plain_open};
 use crate::tables::handles::OpenFile;
-use crate::tables::object_of;
+use crate::tables::{Asked, object_of};
 use brickfs_client::task::spawn;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, SetAttr};
@@ -128,13 +128,13 @@ impl Fs {
             self.with(|state| state.pins.note_stale(caller.pid, self.host.now()));
             return Err(Errno::ESTALE);
         }
-        let (object, at) = (object_of(answered.attr()?), answered.asked.at);
+        let (object, Asked { at, is_predicted, .. }) = (object_of(answered.attr()?), answered.asked);
         self.with(|state| state.hold_with_entry(object, &answered));
         let entered = self.enter_created(caller, (parent, name), answered, truncate).await;
         self.with(|state| {
             let told = entered.inspect_err(|_| state.let_go(object))?;
             let opened @ Opened { file, .. } = state.add_descriptor(caller, object, flags);
-            if !opened.is_read_only && file.is_cached() && !file.sync {
+            if !opened.is_read_only && file.is_cached() && !file.sync && !is_predicted {
                 state.tables.made_file(told.ino, (opened.handle, caller.pid), told.attr.clone(), at);
             }
             Ok((told, opened))
@@ -180,12 +180,12 @@ impl Fs {
     pub async fn flush(self: &Arc<Self>, caller: Caller, (ino, handle): (u64, u64), owner: u64) -> Result<(), Errno> {
         let file = self.with(|state| {
             state.tables.closed(ino, handle);
-            state.file(handle)
+            state.file(handle).inspect(|file| state.queue_times(file.object.gfid))
         });
         let waited = self.barrier(caller, Operation::Close(ino)).await;
         let Ok(OpenFile { object, .. }) = file else { return waited };
         if waited.is_err() {
-            // The process was killed. The descriptor keeps its error, and the locks stay until everything is written.
+            // The process was killed or has timed out. The descriptor keeps its error, and the locks stay until everything is written.
             let fs = self.clone();
             spawn(async move {
                 fs.barrier(caller.unattended(), Operation::Close(ino)).await.ok();

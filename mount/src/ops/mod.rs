@@ -11,4 +11,7 @@ mod prefetch;
 mod ranges;
 mod sync;
 mod upkeep;
+mod writeback;
 mod xattrs;
+
+pub use writeback::DRAIN_XATTR;

@@ -3,7 +3,7 @@
 //! The object's home runs unlink, rmdir and rename, so these are sent there if it is known. After a rename, the home may
 //! differ from the set that stores the name.
 
-use crate::changes::{Operation, Origin};
+use crate::changes::{Operation, Origin, Reporter};
 use crate::fs::Fs;
 use crate::kernel::Told;
 use crate::prefetch::Action;
@@ -151,8 +151,12 @@ impl Fs {
         (parent, name): (u64, &[u8]),
         (making, perm, umask): (Making, u32, u32),
     ) -> Result<Answered, Errno> {
-        let (parent, name) = self.named(parent, name)?;
-        let made = self.call(caller, Fop::Make { parent, name, making, perm, umask }).await?;
+        let (directory, name) = self.named(parent, name)?;
+        let fop = Fop::Make { parent: directory, name, making, perm, umask };
+        let made = match self.has_writeback() {
+            true => Box::pin(self.make_with_writeback(caller, parent, fop)).await?,
+            false => self.call(caller, fop).await?,
+        };
         self.with(|state| state.learn(made.reply.parent.as_ref(), made.asked));
         Ok(made)
     }
@@ -161,6 +165,7 @@ impl Fs {
     pub async fn link(self: &Arc<Self>, caller: Caller, ino: u64, name: (u64, &[u8])) -> Result<Told, Errno> {
         self.barrier(caller, Operation::Link(ino)).await?;
         let (object, (new_parent, new_name)) = (self.object(ino)?, self.named(name.0, name.1)?);
+        self.with(|state| state.changes.take_late_failure(object.gfid, Reporter::NewName))?;
         let linked = self.change(caller, (ino, None), Fop::Link { object, new_parent, new_name }).await?;
         self.with(|state| state.learn(linked.reply.parent.as_ref(), linked.asked));
         self.enter(caller, name, linked).await
@@ -183,10 +188,14 @@ impl Fs {
         fop: fn(ObjectRef, Name) -> Fop,
     ) -> Result<(), Errno> {
         let (directory, wire_name) = self.named(parent, name)?;
+        let fop = fop(directory, wire_name);
+        if self.has_writeback() && Box::pin(self.queue_removal(caller, &fop)).await? {
+            return Ok(());
+        }
         let (key, target, reply) = self.with(|state| {
             let key = state.tables.key(parent, name);
             let (target, home) = state.begin_removal(key);
-            (key, target, state.call_from(Origin::Direct(None), home, caller, fop(directory, wire_name)))
+            (key, target, state.call_from(Origin::Direct(None), home, caller, fop))
         });
         let removed = reply.await?;
         self.with(|state| state.end_removal(key, target, &removed));
@@ -207,6 +216,9 @@ impl Fs {
             (keys, keys.map(|key| state.tables.find(key)))
         });
         self.barrier(caller, Operation::Rename(known)).await?;
+        if let Some(moved) = known[0].and_then(|ino| self.object(ino).ok()) {
+            self.with(|state| state.changes.take_late_failure(moved.gfid, Reporter::NewName))?;
+        }
         let reply = self.with(|state| {
             let home = state.begin_rename(keys);
             state.call_from(

@@ -1,6 +1,6 @@
 //! fsync and syncfs.
 
-use crate::changes::Operation;
+use crate::changes::{Operation, Reporter};
 use crate::fs::Fs;
 use brickfs_client::volume::Caller;
 use brickfs_common::errno::Errno;
@@ -34,10 +34,13 @@ impl Fs {
         })
     }
 
-    /// Makes the names of a directory durable. It fails once if a power loss may have undone a change of them.
+    /// Makes the names of a directory durable. It fails once if a power loss may have undone a change of them, or
+    /// if a queued change below it has failed.
     pub async fn fsync_dir(self: &Arc<Self>, caller: Caller, ino: u64, data_only: bool) -> Result<(), Errno> {
         let (directory, backend) = (self.object(ino)?, &self.backend);
-        self.call(caller, Fop::Fsync { object: directory, data_only }).await?.done()?;
+        self.barrier(caller, Operation::FsyncDir).await?;
+        let synced = self.call(caller, Fop::Fsync { object: directory, data_only }).await?.done();
+        self.with(|state| state.changes.take_late_failure(directory.gfid, Reporter::Fsync)).and(synced)?;
         let mut losses = None;
         if self.with(|state| {
             state.changes.is_directory_in_doubt(directory.gfid, backend.session(), || backend.reaches_all_sets())

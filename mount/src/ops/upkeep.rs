@@ -51,8 +51,13 @@ impl Fs {
         }
     }
 
-    /// The first step of unmounting: waits for the writes that killed programs have left. It calls `progress` for each file.
+    /// The first step of unmounting: waits for the backlog, and for the writes that killed programs have left. It calls
+    /// `progress` for each file.
     pub async fn finish_writes(self: &Arc<Self>, progress: impl Fn()) {
+        if self.has_writeback() {
+            // `late_failures` has the result.
+            self.drain(Caller::default(), &progress).await.ok();
+        }
         self.with(|state| state.send_deferred());
         let waits: FuturesUnordered<_> =
             self.with(|state| state.barrier(Operation::FlushMount, 0)).into_iter().collect();

@@ -1,5 +1,6 @@
 //! Extended attributes.
 
+use super::DRAIN_XATTR;
 use crate::changes::Operation;
 use crate::fs::Fs;
 use crate::kernel::UNKNOWN_ID;
@@ -14,6 +15,11 @@ use std::sync::Arc;
 impl Fs {
     /// The value of an extended attribute.
     pub async fn get_xattr(self: &Arc<Self>, caller: Caller, ino: u64, name: Bytes) -> Result<Bytes, Errno> {
+        if name == DRAIN_XATTR {
+            let drained =
+                if self.has_writeback() { Box::pin(self.drain(caller, || ())).await } else { Err(Errno::ENODATA) };
+            return drained.map(|()| Bytes::new());
+        }
         let object = self.object(ino)?;
         // The kernel asks for the capability before each write and each change of the owner.
         let is_absent = name == CAPABILITY
@@ -46,6 +52,9 @@ impl Fs {
     ) -> Result<(), Errno> {
         if name == ACCESS_ACL && value.is_some() {
             self.drop_foreign_setgid(caller, ino).await?;
+        }
+        if self.has_writeback() && Box::pin(self.set_private_acl(caller, (ino, &name), value.as_ref())).await? {
+            return Ok(());
         }
         self.barrier(caller, Operation::SetXattr(ino, &name)).await?;
         let object = self.object(ino)?;

@@ -13,20 +13,24 @@ use std::time::Duration;
 impl State {
     /// Keeps attributes that came with a reply, unless they may predate a write of this mount.
     pub fn learn(&mut self, attr: Option<&Attr>, asked: Asked) {
-        if let Some(attr) = attr.filter(|attr| !is_partial(attr) && !self.is_busy_file(attr)) {
+        if let Some(attr) = attr.filter(|attr| !is_partial(attr) && !self.is_busy(attr)) {
             self.tables.learn(attr, asked);
         }
     }
 
-    fn is_busy_file(&self, attr: &Attr) -> bool {
+    fn is_busy(&self, attr: &Attr) -> bool {
         attr.kind == Kind::File && self.changes.is_busy(self.tables.ino(&attr.gfid))
+            || self.changes.is_queued(attr.gfid)
     }
 
     /// Whether the attributes that came with a name may go to the kernel. They must not be older than a write of this
     /// mount or than what the kernel has, and must not lack a part of a striped file that is open.
     pub fn may_enter(&self, attr: &Attr, asked: Asked) -> bool {
+        if asked.is_predicted {
+            return attr.kind == Kind::Directory || self.tables.is_current(attr, asked);
+        }
         let lacks_size = is_partial(attr) && self.files.all().any(|file| file.object.gfid == attr.gfid);
-        !self.is_busy_file(attr) && !lacks_size && self.tables.is_current(attr, asked)
+        !self.is_busy(attr) && !lacks_size && self.tables.is_current(attr, asked)
     }
 
     /// Counts the kernel's lookup of a name.
@@ -38,7 +42,7 @@ impl State {
             self.tables.changed(ino);
             return Told { ino, ttl: Duration::ZERO, attr: Attr { rdev: 0, ..attr.clone() } };
         }
-        Told { ino, ttl, attr: attr.clone() }
+        Told { ino, ttl, attr: self.tables.shown_times.show(ino, attr.clone()) }
     }
 
     /// The answer to a request for an inode's attributes.
@@ -50,7 +54,7 @@ impl State {
         self.learn(Some(&attr), asked);
         self.tables.told_of(ino, &attr);
         let ttl = self.tables.tell(ino, &attr, None, asked, self.host.now());
-        Ok(Told { ino, attr, ttl })
+        Ok(Told { ino, attr: self.tables.shown_times.show(ino, attr), ttl })
     }
 
     /// If an inode has turned out to be gone, its names have to be looked up again.

@@ -11,7 +11,7 @@ use crate::tables::Tables;
 use crate::tables::dir_stream::{DOT, DOT_DOT, DirStream, Listed, Next, PageRequest};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Answer, Fop, ObjectRef};
+use brickfs_common::fop::{Answer, DirEntry, Fop, ObjectRef};
 use std::time::Instant;
 
 /// An open directory.
@@ -73,7 +73,10 @@ impl State {
         let (dir, now) = (self.dirs.get_mut(filling.handle).ok_or(Errno::EBADF)?, self.host.now());
         dir.is_filling = false;
         dir.stream.follow(self.backend.sources());
-        let is_busy = |ino| self.changes.is_busy(ino) || self.pages.is_due(ino);
+        let is_busy = |ino, entry: &DirEntry| {
+            entry.kind == Kind::File && (self.changes.is_busy(ino) || self.pages.is_due(ino))
+                || self.changes.is_queued(entry.gfid)
+        };
         let is_complete =
             filling.add_dots(dir.ino, reply) || filling.add_all(dir, (&mut self.tables, now), &is_busy, reply)?;
         dir.is_filling = !is_complete;
@@ -123,7 +126,7 @@ impl Filling {
         &mut self,
         dir: &mut OpenDir,
         (tables, now): (&mut Tables, Instant),
-        is_busy: &dyn Fn(u64) -> bool,
+        is_busy: &dyn Fn(u64, &DirEntry) -> bool,
         reply: &mut dyn Listing,
     ) -> Result<bool, Errno> {
         loop {
@@ -161,13 +164,13 @@ impl Filling {
         &mut self,
         (parent, listed): (u64, &Listed<'_>),
         (tables, now): (&mut Tables, Instant),
-        is_busy: &dyn Fn(u64) -> bool,
+        is_busy: &dyn Fn(u64, &DirEntry) -> bool,
         reply: &mut dyn Listing,
     ) -> bool {
         let (entry, name, ino) = (listed.entry, listed.entry.name.as_bytes(), tables.ino(&listed.entry.gfid));
         // Attributes that are old, or older than what the kernel has, are left out. It asks when it needs them.
         let is_usable = |attr: &&Attr| {
-            !(entry.kind == Kind::File && is_busy(ino))
+            !is_busy(ino, entry)
                 && tables.is_entry_current(parent, attr, listed.asked)
                 && now.saturating_duration_since(listed.asked.at) < TIMEOUT
         };

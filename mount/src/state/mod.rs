@@ -6,8 +6,10 @@ mod listings;
 mod moved_dirs;
 mod opens;
 mod pages;
+mod queueing;
 mod reads;
 mod requests;
+mod writeback;
 mod writes;
 
 pub use listings::Fill;
@@ -20,13 +22,14 @@ use crate::changes::{Changes, History};
 use crate::consistency::Consistency;
 use crate::host::Host;
 use crate::prefetch::Planner;
-use crate::promise::Wake;
+use crate::promise::{Promise, Wake};
 use crate::tables::appends::Appends;
 use crate::tables::contents::Contents;
 use crate::tables::copy_up::CopyUps;
 use crate::tables::handles::{Handles, OpenFile};
 use crate::tables::holds::Holds;
 use crate::tables::lock_owners::LockOwners;
+use crate::tables::permit::Question;
 use crate::tables::pins::Pins;
 use crate::tables::vouched::Vouched;
 use crate::tables::{Asked, Tables};
@@ -46,6 +49,8 @@ pub enum Effect {
     CloseLocally(ObjectRef),
     /// Renews a term in the background.
     Renew(SetId),
+    /// Tells all nodes the write-back status. With a question, their offer matters.
+    Announce(Option<Question>, Promise<()>),
     Wake(Wake),
 }
 
@@ -62,6 +67,7 @@ pub struct State {
     pub lock_owners: LockOwners,
     pub vouched: Vouched,
     pub planner: Planner,
+    pub writeback: writeback::Writeback,
     dirs: Handles<listings::OpenDir>,
     moved_dirs: moved_dirs::MovedDirs,
     pages: pages::Pages,
@@ -89,6 +95,7 @@ impl State {
             lock_owners: LockOwners::default(),
             vouched: Vouched::default(),
             planner: Planner::default(),
+            writeback: writeback::Writeback::default(),
             dirs: Handles::default(),
             moved_dirs: moved_dirs::MovedDirs::default(),
             pages: pages::Pages::new(consistency == Consistency::Gateway),
@@ -104,6 +111,7 @@ impl State {
     /// Takes the work that the last change of the state has caused.
     pub fn take_effects(&mut self) -> (Vec<Notice>, Vec<Effect>) {
         self.advance_changes();
+        self.return_permit();
         (std::mem::take(&mut self.notices), std::mem::take(&mut self.effects))
     }
 
@@ -134,6 +142,7 @@ impl State {
         self.expire_moved_dirs(now);
         self.expire_gateway_pages(now);
         self.expire_pins(now);
+        self.tick_writeback(now);
         let due = self.holds.take_due(now);
         self.release(due);
     }
@@ -152,6 +161,8 @@ impl State {
             ("busy", busy),
             ("lock_owners", self.lock_owners.len()),
             ("unsynced", unsynced),
+            ("backlog", self.changes.backlog_len()),
+            ("private", self.writeback.private.len()),
         ]
     }
 }

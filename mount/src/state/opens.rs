@@ -170,8 +170,9 @@ impl State {
     }
 
     pub(super) fn release(&mut self, releases: Releases) {
-        let each = releases.into_iter().flat_map(|(object, count)| (0..count).map(move |_| Effect::Release(object)));
-        self.effects.extend(each);
+        for (object, count) in releases {
+            (0..count).for_each(|_| self.release_once(object));
+        }
     }
 
     pub fn expire_pins(&mut self, now: Instant) {

@@ -318,6 +318,7 @@ impl State {
     /// the recall.
     pub fn handle_lease_event(&mut self, event: &LeaseEvent) {
         self.tables.cache().handle(event);
+        self.check_recall(event);
         if let LeaseEvent::Recalled { keys, .. } = event {
             keys.iter().for_each(|key| self.drop_gateway_pages(key.gfid()));
         }

@@ -3,10 +3,12 @@
 //! The session's callback passes each reply to `finish` before it takes the next message. So the cache and the queue of
 //! changes see replies in order with recalls, whichever thread continues the operation afterwards.
 
+use super::writes::Waiter;
 use super::{Effect, State};
 use crate::changes::{self, Origin};
 use crate::promise::{Pending, Promise, promise};
 use crate::tables::appends::LastByte;
+use crate::tables::permit::growth_of;
 use crate::tables::{Asked, contents};
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::Attr;
@@ -15,6 +17,8 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
 use brickfs_common::leases::Lease;
+use brickfs_common::quota::Usage;
+use brickfs_common::writeback::Queued;
 use bytes::Bytes;
 
 /// A reply from a server or from the cache.
@@ -46,6 +50,17 @@ pub enum Route {
     To(Option<SetId>),
     /// To this set, marked as a request that no program has made.
     Prefetch(SetId),
+    /// To this set, as a change of a mount with `-o writeback`.
+    Queued(SetId, Queued),
+}
+
+/// A request that an operation waits for.
+pub struct Call {
+    origin: Origin,
+    route: Route,
+    caller: Caller,
+    fop: Fop,
+    promise: Promise<Answered>,
 }
 
 /// A request to pass to the backend.
@@ -70,6 +85,10 @@ pub struct Flight {
     /// The file and the data of an append.
     append: Option<(ObjectRef, Bytes)>,
     promise: Option<Promise<Answered>>,
+    /// The most that it adds to a disk.
+    growth: Usage,
+    /// A change that may concern private directories, and has not come from the backlog.
+    bypass: Option<Box<Fop>>,
 }
 
 impl Submission {
@@ -84,6 +103,9 @@ impl Submission {
 impl State {
     /// The cache's reply, or else the sets whose terms have to be renewed for it.
     pub fn look_in_cache(&mut self, set: Option<SetId>, fop: &Fop) -> Result<Option<Answered>, Vec<SetId>> {
+        if let Some(predicted) = self.writeback.is_on.then(|| self.predict(fop)).flatten() {
+            return Ok(Some(predicted));
+        }
         let (now, cache) = (self.now(), self.tables.cache());
         if matches!(fop, Fop::Lookup { .. } | Fop::ReadDir { .. }) {
             cache.follow(self.backend.session(), self.backend.set_count());
@@ -91,15 +113,24 @@ impl State {
         }
         cache.note_sleep(self.host.time_suspended(), now);
         match cache.answer(set, fop, now) {
-            Cached::Hit(Hit { reply, as_of, is_current, lease, renew })
+            Cached::Hit(Hit { reply, as_of, is_current, is_predicted, lease, renew })
                 if is_current || self.tables.accepts_recent(fop) =>
             {
                 self.effects.extend(renew.into_iter().map(Effect::Renew));
-                Ok(Some(Answered { reply, asked: self.tables.asked(as_of).under(lease) }))
+                let asked = self.tables.asked(as_of).under(lease);
+                let is_outdated = !is_predicted && self.predates_backlog(fop, &reply);
+                Ok((!is_outdated)
+                    .then(|| Answered { reply, asked: if is_predicted { asked.predicted() } else { asked } }))
             }
             Cached::Lapsed(sets) => Err(sets),
             Cached::Hit(_) | Cached::Miss => Ok(None),
         }
+    }
+
+    /// Whether a cached reply may lack a change in the backlog. The cache hears of one only when it is sent.
+    fn predates_backlog(&self, fop: &Fop, reply: &FopReply) -> bool {
+        self.changes.delays(fop, self.writeback.permit.tag())
+            || reply.attr.as_ref().is_some_and(|attr| self.changes.is_queued(attr.gfid))
     }
 
     /// Sends a request to the set that the map names.
@@ -109,11 +140,34 @@ impl State {
 
     /// Sends a request, behind everything that was deferred.
     pub fn call_from(&mut self, origin: Origin, set: Option<SetId>, caller: Caller, fop: Fop) -> Pending<Answered> {
+        self.call_by(origin, Route::To(set), caller, fop)
+    }
+
+    /// The same by any route. It waits for the changes in the backlog that it conflicts with.
+    pub fn call_by(&mut self, origin: Origin, route: Route, caller: Caller, fop: Fop) -> Pending<Answered> {
+        self.bypass_backlog(&fop);
         self.send_deferred();
-        let mut submission = self.begin(origin, set, caller, fop);
-        let reply = submission.subscribe();
-        self.effects.push(Effect::Submit(submission));
+        let ((promise, reply), tag) = (promise(), self.writeback.permit.tag());
+        let call = Call { origin, route, caller, fop, promise };
+        if self.changes.delays(&call.fop, tag) {
+            let (fop, since) = (call.fop.clone(), (caller.pid, self.now()));
+            self.changes.delay((&fop, tag), since, Waiter::Call(Box::new(call)));
+        } else {
+            self.resume(call, Ok(()));
+        }
         reply
+    }
+
+    /// Sends a call that need not wait any longer, or fails it.
+    pub(super) fn resume(&mut self, Call { origin, route, caller, fop, promise }: Call, waited: Result<(), Errno>) {
+        if let Err(errno) = waited {
+            let failed = Answered { reply: FopReply::failed(0, errno), asked: self.tables.asked(self.now()) };
+            return self.effects.push(Effect::Wake(promise.bind(Ok(failed))));
+        }
+        let bypass = (fop.is_mutation() && !self.writeback.private.is_empty()).then(|| Box::new(fop.clone()));
+        let mut submission = self.begin(origin, route, caller, fop);
+        (submission.flight.promise, submission.flight.bypass) = (Some(promise), bypass);
+        self.effects.push(Effect::Submit(submission));
     }
 
     /// Sends what only waits for another request to share a message with.
@@ -136,7 +190,7 @@ impl State {
     pub fn begin_read(&mut self, route: Route, caller: Caller, fop: Fop) -> Box<Submission> {
         let now = self.now();
         let ticket = match route {
-            Route::Prefetch(set) => self.tables.cache().begin(Some(set), &fop, now),
+            Route::Prefetch(set) | Route::Queued(set, _) => self.tables.cache().begin(Some(set), &fop, now),
             // Its data goes straight to the kernel.
             Route::To(set) if matches!(fop, Fop::Read { .. }) => {
                 self.tables.cache().begin(set, &fop, now).without_data()
@@ -152,12 +206,14 @@ impl State {
             outdates_contents: contents::outdates(&fop),
             append: None,
             promise: None,
+            growth: Usage::NONE,
+            bypass: None,
         };
         Box::new(Submission { route, caller, fop, opens: Vec::new(), flight })
     }
 
     /// Tells everything that follows requests of one.
-    pub(super) fn begin(&mut self, origin: Origin, set: Option<SetId>, caller: Caller, fop: Fop) -> Box<Submission> {
+    pub(super) fn begin(&mut self, origin: Origin, route: Route, caller: Caller, fop: Fop) -> Box<Submission> {
         if let Fop::Fallocate { object, offset, length, .. } | Fop::CopyRange { object, offset, length, .. } = &fop {
             self.pages.change(object.gfid, false);
             self.tables.reaches(self.tables.ino(&object.gfid), offset.saturating_add(*length));
@@ -167,9 +223,12 @@ impl State {
         }
         let history = fop.is_mutation().then(|| self.history());
         let change = self.changes.sent(caller, &fop, origin, history);
-        let mut submission = self.begin_read(Route::To(set), caller, fop);
+        let mut submission = self.begin_read(route, caller, fop);
         let Submission { fop, opens, flight, .. } = &mut *submission;
-        (flight.origin, flight.change) = (origin, Some(change));
+        (flight.origin, flight.change, flight.growth) = (origin, Some(change), growth_of(fop));
+        if !matches!(origin, Origin::Backlog { .. }) {
+            self.writeback.permit.charge(flight.growth);
+        }
         if let Fop::Write { object, data, flags, .. } = fop {
             flight.append = flags.append.then(|| (*object, data.clone()));
         }
@@ -195,6 +254,8 @@ impl State {
             self.forget_lost(lost);
         }
         self.learn_from_queued(flight.origin, reply, asked);
+        self.writeback.permit.settle(flight.growth);
+        flight.bypass.into_iter().for_each(|fop| self.writeback.private.end_change(&fop, reply));
         flight.promise.map(|promise| (promise, asked))
     }
 }

@@ -1,7 +1,8 @@
 //! Drives the queue of changes: puts writes into it, carries out its steps, and keeps the caches in line with its results.
 
 use super::pages::Bypass;
-use super::{Asked, Effect, State};
+use super::requests::Call;
+use super::{Asked, Effect, Route, State};
 use crate::changes::{Operation, Origin, Step};
 use crate::kernel::{Told, Writing};
 use crate::promise::{Pending, Promise, promise};
@@ -13,11 +14,12 @@ use brickfs_common::fop::{FopReply, PIECE_BYTES, WriteFlags};
 use brickfs_common::ids::Gfid;
 use std::time::Duration;
 
-/// A caller that waits in the queue.
-pub struct Waiter {
-    promise: Promise<u32>,
-    /// Set for a write that the kernel's pages do not show.
-    bypass: Option<Bypass>,
+/// What waits in the queue.
+pub enum Waiter {
+    /// An operation. The second field is set for a write that the kernel's pages do not show.
+    Operation(Promise<u32>, Option<Bypass>),
+    /// A request that conflicts with the backlog.
+    Call(Box<Call>),
 }
 
 impl State {
@@ -54,7 +56,7 @@ impl State {
                 false if self.tables.may_plug(ino, handle, now) => Answered::Plugged,
                 false => Answered::Queued,
             },
-            answer: Waiter { promise, bypass: Bypass::of(&write, file) },
+            answer: Waiter::Operation(promise, Bypass::of(&write, file)),
             data: write.data,
         };
         self.changes.queue_write(write, self.backend.path_bytes(home), now);
@@ -86,16 +88,16 @@ impl State {
 
     /// See `Changes::expedite`.
     pub fn expedite(&mut self, operation: Operation<'_>) -> bool {
-        self.changes.expedite(operation, &self.tables, || self.host.now())
+        self.changes.expedite(operation, (&self.tables, &self.writeback.private), || self.host.now())
     }
 
     /// See `Changes::barrier`.
     pub fn barrier(&mut self, operation: Operation<'_>, pid: u32) -> Vec<Pending<u32>> {
         let (mut waits, now, files_move) = (Vec::new(), self.now(), self.backend.sources().is_moving);
-        self.changes.barrier((operation, pid), (&self.tables, files_move), now, || {
+        self.changes.barrier((operation, pid), (&self.tables, &self.writeback.private, files_move), now, || {
             let (promise, wait) = promise();
             waits.push(wait);
-            Waiter { promise, bypass: None }
+            Waiter::Operation(promise, None)
         });
         waits
     }
@@ -106,13 +108,21 @@ impl State {
             match step {
                 Step::Send(caller, fop, origin) => {
                     self.send_accesses();
-                    let submission = self.begin(origin, None, caller, fop);
+                    let submission = self.begin(origin, Route::To(None), caller, fop);
                     self.effects.push(Effect::Submit(submission));
                 }
-                Step::Answer(Waiter { promise, bypass: Some(bypass) }, result) => {
+                Step::SendQueued(caller, fop, origin, (set, queued)) => {
+                    let submission = self.begin(origin, Route::Queued(set, queued), caller, fop);
+                    self.effects.push(Effect::Submit(submission));
+                }
+                Step::Failed(entry, is_first) => self.take_failure(&entry, is_first),
+                Step::Answer(Waiter::Call(call), result) => self.resume(*call, result.map(drop)),
+                Step::Answer(Waiter::Operation(promise, Some(bypass)), result) => {
                     self.answer_bypass(bypass, result.is_ok(), promise.bind(result));
                 }
-                Step::Answer(Waiter { promise, .. }, result) => self.effects.push(Effect::Wake(promise.bind(result))),
+                Step::Answer(Waiter::Operation(promise, None), result) => {
+                    self.effects.push(Effect::Wake(promise.bind(result)))
+                }
                 Step::Invalidate(ino) => self.invalidate(ino),
             }
         }
@@ -120,6 +130,9 @@ impl State {
 
     /// Keeps the attributes in the reply to a queued change, for which no operation waits.
     pub(super) fn learn_from_queued(&mut self, origin: Origin, reply: &FopReply, asked: Asked) {
+        if matches!(origin, Origin::Backlog { .. }) {
+            return self.note_real_times(reply);
+        }
         let (Origin::Write { ino, .. } | Origin::Attributes { ino, .. }) = origin else { return };
         match (&reply.result, &reply.attr, origin) {
             (Ok(_), Some(attr), _) => self.learn(Some(attr), asked),

@@ -23,7 +23,10 @@ mod inodes;
 pub mod lock_owners;
 mod made;
 mod names;
+pub mod permit;
 pub mod pins;
+pub mod private;
+mod shown_times;
 mod told;
 pub mod versions;
 pub mod vouched;
@@ -47,6 +50,9 @@ pub use told::ToldFile;
 use told::ToldFiles;
 use versions::{CachedVersion, Version};
 
+/// A longer path is reported without its beginning.
+const PATH_DEPTH_MAX: usize = 64;
+
 /// When a question was asked: what its answer says held at that time or later.
 #[derive(Clone, Copy, Debug)]
 pub struct Asked {
@@ -55,6 +61,8 @@ pub struct Asked {
     pub at: Instant,
     /// The lease that covers the attributes in the answer.
     pub lease: Option<LeaseId>,
+    /// The answer shows the mount's queued changes, which the servers may lack.
+    pub is_predicted: bool,
 }
 
 impl Asked {
@@ -62,10 +70,16 @@ impl Asked {
     pub fn under(self, lease: Option<LeaseId>) -> Asked {
         Asked { lease, ..self }
     }
+
+    /// The stamp of a predicted answer.
+    pub fn predicted(self) -> Asked {
+        Asked { is_predicted: true, ..self }
+    }
 }
 
 /// See the module.
 pub struct Tables {
+    pub shown_times: shown_times::ShownTimes,
     inodes: InodeTable,
     cache: Cache,
     dentries: Dentries,
@@ -103,6 +117,7 @@ impl Tables {
     pub fn new(root: ObjectRef, consistency: Consistency) -> Tables {
         let ttl = consistency.timeout();
         Tables {
+            shown_times: Default::default(),
             inodes: InodeTable::new(root),
             cache: Cache::new(root.gfid, ttl),
             dentries: Dentries::default(),
@@ -125,7 +140,7 @@ impl Tables {
 
     /// The stamp of a question asked now.
     pub fn asked(&self, now: Instant) -> Asked {
-        Asked { clock: self.clock, at: now, lease: None }
+        Asked { clock: self.clock, at: now, lease: None, is_predicted: false }
     }
 
     /// For how long what was answered to a question still holds.
@@ -238,8 +253,25 @@ impl Tables {
 
     /// Whether requests for an object may be merged: not with `-o strict`, nor where files are locked.
     fn may_merge(&self, ino: u64) -> bool {
-        let has_locks = |ino| self.inodes.get(ino).is_some_and(|inode| inode.has_locks);
-        !self.merge_window.is_zero() && !has_locks(ino) && !self.parent(ino).is_some_and(has_locks)
+        !self.merge_window.is_zero() && !self.has_locks(ino) && !self.parent(ino).is_some_and(|it| self.has_locks(it))
+    }
+
+    /// Whether a file has been locked, or a file in a directory.
+    pub fn has_locks(&self, ino: u64) -> bool {
+        self.inodes.get(ino).is_some_and(|inode| inode.has_locks)
+    }
+
+    /// The path of a directory as the kernel knows it, with a final slash, and the directories on it.
+    pub fn path_of(&self, directory: Gfid) -> (Vec<u8>, Vec<Gfid>) {
+        let inodes = std::iter::successors(Some(self.ino(&directory)), |ino| self.parent(*ino));
+        let inodes: Vec<u64> = inodes.take(PATH_DEPTH_MAX).collect();
+        let mut path = if inodes.last() == Some(&inodes::ROOT_INO) { b"/".to_vec() } else { b".../".to_vec() };
+        for name in inodes.iter().rev().filter_map(|ino| self.dir_names.get(ino)) {
+            path.extend_from_slice(name);
+            path.push(b'/');
+        }
+        let known = inodes.into_iter().chain([inodes::ROOT_INO]).filter_map(|ino| self.object(ino));
+        (path, known.map(|object| object.gfid).collect())
     }
 
     /// Whether a write may wait for what follows: this descriptor has made the file a moment ago, and is about to be closed.
@@ -518,6 +550,7 @@ impl Tables {
         let Some(inode) = self.inodes.forget(ino, count) else { return };
         self.forgotten_at = self.forgotten_at.max(inode.changed_at);
         self.nameless.remove(&ino);
+        self.shown_times.forget(ino);
         if self.dir_names.remove(&ino).is_some() && self.dir_names.len() < self.dir_names.capacity() / 8 {
             self.dir_names.shrink_to(self.dir_names.len() * 2);
         }

@@ -18,6 +18,7 @@ mod losses;
 mod made;
 mod opens;
 mod ranges;
+mod writeback;
 mod writes;
 
 use crate::{Backend, Consistency, Fs, Host, Job, Kernel, Lane, Opened, Span, Told, Writing, spawn};
@@ -27,6 +28,8 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::leases::Lease;
+use brickfs_common::name::Name;
+use brickfs_common::writeback::{Offer, Queued, Status};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -50,6 +53,10 @@ struct Brick {
     drives: AtomicU64,
     /// For each call, an address on the stack of its sender.
     stack_addresses: Mutex<Vec<usize>>,
+    /// The mount's write-back status, what the nodes answer to it, and what came with its queued changes.
+    status: Mutex<Status>,
+    offer: Mutex<Option<Offer>>,
+    queued: Mutex<Vec<Queued>>,
 }
 
 struct Link(Arc<Brick>);
@@ -122,6 +129,28 @@ impl Backend for Link {
 
     fn close_locally(&self, _object: ObjectRef) {
         self.0.local_opens.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    fn timeout(&self) -> Option<Duration> {
+        Some(2 * LEASE)
+    }
+
+    fn submit_queued(&self, (_, queued): (SetId, Queued), caller: Caller, fop: Fop, done: Done) {
+        lock(&self.0.queued).push(queued);
+        self.submit(caller, fop, done);
+    }
+
+    fn set_status(&self, status: Status) {
+        *lock(&self.0.status) = status;
+    }
+
+    fn announce_status(&self, done: Box<dyn FnOnce(Option<Offer>) + Send>) {
+        let offer = *lock(&self.0.offer);
+        done(offer);
+    }
+
+    fn dentry_set(&self, _parent: Gfid, _name: &Name) -> SetId {
+        SetId(0)
     }
 }
 

@@ -118,6 +118,7 @@ impl From<Hello> for v1::Call {
             locks: h.locks.iter().map(lock).collect(),
             epochs: h.epochs,
             reclaimed_in: h.reclaimed_in,
+            writeback: h.writeback.map(|status| (*status).into()),
             host: h.origin.host.unwrap_or_default(),
             pid: h.origin.pid.unwrap_or_default(),
             release: h.origin.version.unwrap_or_default(),
@@ -163,6 +164,8 @@ pub fn call_to_wire(header: &CallHeader, fop: Fop) -> v1::Call {
         fence: header.fence,
         is_prefetch: header.is_prefetch,
         version: header.version.map(Into::into),
+        queued: header.queued.map(|queued| Box::new(queued.into())),
+        writeback: header.writeback.clone().map(|status| Box::new((*status).into())),
         ..v1::Call::default()
     };
     let op = put_fop(&mut c, fop);
@@ -340,6 +343,8 @@ impl TryFrom<v1::Call> for ClientMessage {
             fence: c.fence,
             is_prefetch: c.is_prefetch,
             version: c.version.filter(|_| c.op() == Op::Read).map(TryInto::try_into).transpose().map_err(malformed)?,
+            queued: c.queued.take().map(|queued| (*queued).try_into()).transpose().map_err(malformed)?,
+            writeback: c.writeback.take().filter(|_| c.op() == Op::Renew).map(|status| Box::new((*status).into())),
         };
         read_fop(c).map(|fop| ClientMessage::Call(header, fop)).map_err(malformed)
     }
@@ -386,6 +391,7 @@ fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
         locks,
         epochs: h.epochs,
         reclaimed_in: h.reclaimed_in,
+        writeback: h.writeback.map(|status| Box::new(status.into())),
         origin: Origin { host: label(&h.host), pid: (h.pid != 0).then_some(h.pid), version: label(&h.release) },
     })
 }

@@ -4,3 +4,4 @@ mod attr;
 pub mod fops;
 mod leases;
 mod replies;
+mod writeback;

@@ -3,6 +3,7 @@
 
 use crate::brick::activity::report::MountRelease;
 use crate::brick::host::mounts::EVICTION_TIMEOUT;
+use crate::brick::volume::sessions::writeback::SYNC_WAITS;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::figures;
@@ -11,6 +12,7 @@ use anyhow::bail;
 use brickfs_common::activity::{ActivityReport, MOUNTS_MAX, MountVersion, Unanswered, View};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, VolumeId};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +38,8 @@ pub enum ActivityOrder {
     Releases {},
     /// Answers the `VolumeFigures` of all volumes, for the status page.
     Figures {},
+    /// Answers when the mounts with `-o writeback` have delivered their queued changes, with a line about each that has not.
+    Drain { volume: VolumeId, reports: bool },
 }
 
 /// Carries out an order, on a thread that may block. Answers the JSON of its result.
@@ -54,6 +58,7 @@ pub(super) fn answer(manager: &Manager, order: ActivityOrder) -> anyhow::Result<
             let releases = activities.flat_map(|activity| activity.releases());
             serde_json::to_vec(&releases.take(4 * MOUNTS_MAX).collect::<Vec<_>>())?
         }
+        ActivityOrder::Drain { volume, reports } => serde_json::to_vec(&host.drain_mounts(volume, reports)?)?,
         ActivityOrder::Figures {} => serde_json::to_vec(&figures::volume_figures(manager))?,
     })
 }
@@ -128,6 +133,29 @@ pub(super) fn evict(manager: &Manager, name: &str, mount: ClientId) -> anyhow::R
         unanswered.push(Unanswered { node: manager.node.name(), reason: error.to_string() });
     }
     Ok(ActivityReport { unanswered, ..ActivityReport::default() })
+}
+
+/// Waits for the queued changes of a volume's mounts. Returns a line about each mount that has lost some, and `None` if no
+/// primary has answered. One is enough, because each knows all these mounts.
+pub(super) fn drain_mounts(manager: &Manager, name: &str) -> anyhow::Result<Option<Vec<String>>> {
+    ask_to_drain(manager, name, true, 2 * SYNC_WAITS)
+}
+
+/// Lets the mounts deliver their queued changes before a snapshot or a stop, which goes ahead whatever becomes of them.
+pub(super) fn await_mounts(manager: &Manager, name: &str) {
+    let late = ask_to_drain(manager, name, false, REPORT_TIMEOUT).unwrap_or_default();
+    late.into_iter().flatten().for_each(|line| tracing::warn!(volume = name, "{line}"));
+}
+
+fn ask_to_drain(manager: &Manager, name: &str, reports: bool, within: Duration) -> anyhow::Result<Option<Vec<String>>> {
+    let volume = manager.volume(name)?;
+    if !volume.started || manager.state()?.cluster_version < CLUSTER_VERSION_0_4 {
+        return Ok(Some(Vec::new()));
+    }
+    let primaries = volume.map.live_sets().filter_map(|set| Some(set.member(set.primary)?.node));
+    let order = ActivityOrder::Drain { volume: volume.map.id, reports };
+    let (answers, _) = ask_nodes::<Vec<(ClientId, String)>>(manager, primaries, &order, within)?;
+    Ok((!answers.is_empty()).then(|| BTreeMap::from_iter(answers.into_iter().flatten()).into_values().collect()))
 }
 
 /// How many mounts run each release, as far as the nodes that answer know them.

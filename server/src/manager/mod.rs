@@ -230,7 +230,10 @@ impl Manager {
     fn command_of(&self, call: &AdminCall) -> anyhow::Result<Command> {
         Ok(match call.clone() {
             AdminCall::VolumeStart { name } => Command::StartVolume { name },
-            AdminCall::VolumeStop { name } => Command::StopVolume { name },
+            AdminCall::VolumeStop { name } => {
+                activity::await_mounts(self, &name);
+                Command::StopVolume { name }
+            }
             AdminCall::VolumeDelete { name } => Command::DeleteVolume { name },
             AdminCall::VolumeSet { name, key, value } => Command::SetOption { name, key, value },
             AdminCall::VolumeReset { name, key } => Command::ResetOption { name, key },

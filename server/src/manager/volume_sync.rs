@@ -2,8 +2,8 @@
 //! not pass to a mount.
 
 use crate::brick::volume::data::fsync;
-use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
+use crate::manager::{Manager, activity};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::SetId;
@@ -16,8 +16,28 @@ use std::time::{Duration, Instant};
 const RETRY_FOR: Duration = Duration::from_secs(30);
 const RETRY_EVERY: Duration = Duration::from_millis(250);
 
-/// Returns when every set has flushed its in-sync bricks, and they have stored their checksums.
+/// Waits for the changes that mounts have queued, and flushes the volume even if some of those have failed.
 pub(super) fn run(manager: &Manager, name: &str) -> anyhow::Result<()> {
+    let lost = match activity::drain_mounts(manager, name)? {
+        Some(lost) => lost,
+        None => {
+            // The flush waits for a failover, or says what is wrong.
+            flush(manager, name)?;
+            let silent =
+                || format!("volume '{name}' is not synced: no primary answers; see 'brickctl volume status {name}'");
+            activity::drain_mounts(manager, name)?.with_context(silent)?
+        }
+    };
+    let flushed = flush(manager, name);
+    if lost.is_empty() {
+        return flushed;
+    }
+    let rest = flushed.map_or_else(|error| format!("{error:#}"), |()| "everything else is synced".to_owned());
+    bail!("volume '{name}' is not completely synced: {}; {rest}", lost.join("; "))
+}
+
+/// Returns when every set has flushed its in-sync bricks, and they have stored their checksums.
+fn flush(manager: &Manager, name: &str) -> anyhow::Result<()> {
     let volume = manager.volume(name)?;
     manager.bricks.follow_for(&*manager.state()?, volume.map.id);
     let served = manager.bricks.host().volume(volume.map.id);

@@ -9,7 +9,7 @@ const BRICK: &str = "server/src/brick/";
 const LAYERS: [&str; 9] = ["records", "store", "jobs", "set", "volume", "lifecycle", "activity", "host", "session"];
 /// The modules of `client` and of `mount`, in the same order.
 const CLIENT_LAYERS: &str = "clock task mistakes signals types write_behind away probe options calls routing session \
-    connection grpc reconnect event_loop router stripes volume inode_search";
+    connection grpc reconnect event_loop router permits stripes volume inode_search";
 const MOUNT_LAYERS: &str = "consistency promise prefetch tables kernel host backend changes state fs ops";
 /// What the mount's library leaves to its `Host`, so that the simulator can run it.
 const OUTSIDE_WORLD: [&str; 8] =

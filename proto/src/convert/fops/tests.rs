@@ -25,6 +25,7 @@ fn hello() -> Hello {
         locks: Vec::new(),
         epochs: Vec::new(),
         reclaimed_in: Vec::new(),
+        writeback: None,
         origin: Origin::default(),
     }
 }
@@ -48,6 +49,7 @@ fn the_first_message_of_a_session_keeps_its_golden_bytes() {
     assert_eq!(ClientMessage::try_from(read), Ok(ClientMessage::Hello(locking)));
     let described = Hello {
         reclaimed_in: vec![3, 1],
+        writeback: None,
         origin: Origin { host: Some("web1".to_owned()), pid: Some(7), version: Some("1.2.3".to_owned()) },
         ..hello()
     };

@@ -16,6 +16,7 @@ use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Hello, Making};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::name::Name;
 use brickfs_common::stripes::with_piece;
+use brickfs_common::writeback::Failures;
 use lru::LruCache;
 use paths::Hint;
 use recent::Recent;
@@ -62,6 +63,9 @@ struct Mount {
     session: u64,
     is_connected: bool,
     total: Traffic,
+    /// Of a mount with `-o writeback`, and how many of them a sync has reported.
+    failures: Option<Failures>,
+    reported: u64,
 }
 
 /// A request that has not been answered yet.
@@ -150,10 +154,35 @@ impl Activity {
         if known.is_none_or(|known| known.session <= hello.session) {
             let total = known.map(|known| known.total).unwrap_or_default();
             let (origin, protocol, session) = (hello.origin.clone(), hello.protocol_max, hello.session);
-            counters
-                .mounts
-                .insert(hello.client, Mount { origin, protocol, source, session, is_connected: true, total });
+            let failures = hello.writeback.as_ref().map(|status| status.failures.clone());
+            let reported = known.map_or(0, |known| known.reported);
+            let mount = Mount { origin, protocol, source, session, is_connected: true, total, failures, reported };
+            counters.mounts.insert(hello.client, mount);
         }
+    }
+
+    /// A mount with `-o writeback` has told its status.
+    pub fn note_failures(&self, mount: ClientId, failures: &Failures) {
+        if let Some(mount) = self.lock().mounts.get_mut(&mount)
+            && mount.failures.as_ref().is_none_or(|known| known.count < failures.count)
+        {
+            mount.failures = Some(failures.clone());
+        }
+    }
+
+    /// The failures of those mounts that have had another one since the last call.
+    pub fn take_new_failures(&self) -> Vec<(ClientId, Failures)> {
+        let take = |(id, mount): (&ClientId, &mut Mount)| {
+            let failures = mount.failures.clone().filter(|failures| failures.count > mount.reported)?;
+            mount.reported = failures.count;
+            Some((*id, failures))
+        };
+        self.lock().mounts.iter_mut().filter_map(take).collect()
+    }
+
+    /// The host name that a mount has told.
+    pub fn host_of(&self, mount: ClientId) -> Option<String> {
+        self.lock().mounts.get(&mount)?.origin.host.clone()
     }
 
     /// A session has ended.

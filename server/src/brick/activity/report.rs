@@ -114,6 +114,7 @@ impl Activity {
             nodes: name_of(node).filter(|_| mount.is_connected).into_iter().collect(),
             open_files: open_files(&id),
             leases: holdings.iter().filter_map(|shard| shard.leases.get(&id).copied()).sum(),
+            writeback_failures: mount.failures,
             total: mount.total,
             per_second: rates.get(&id).copied().unwrap_or_default(),
         };

@@ -9,10 +9,14 @@ use crate::brick::activity::report::Holdings;
 use crate::brick::activity::{Activity, paths};
 use crate::brick::volume::Volume;
 use crate::brick::volume::sessions::contacts::Contacts;
+use crate::brick::volume::sessions::writeback;
 use anyhow::{Context as _, bail};
 use brickfs_common::activity::{ActivityReport, LeaseCounts, View};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClientId, Gfid, VolumeId};
+use brickfs_common::writeback::Failures;
+use futures::executor::block_on;
+use futures::future::join_all;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -46,7 +50,7 @@ impl Host {
     /// When the mounts of a volume were last heard. `None` if that is not known.
     pub fn contacts(&self, id: VolumeId) -> Option<Contacts> {
         let served = self.served(id)?;
-        futures::executor::block_on(served.any_shard().ask(|volume| Contacts::of(&volume.lock().clients)))?
+        block_on(served.any_shard().ask(|volume| Contacts::of(&volume.lock().clients)))?
     }
 
     /// This node's part of a view of a volume's activity.
@@ -62,6 +66,26 @@ impl Host {
         let activity = served.activity.clone();
         let found = served.ask_all(move |volume| paths::find(volume, &activity, &files));
         Ok(found.into_iter().flatten().flatten().collect())
+    }
+
+    /// Blocks until the mounts with `-o writeback` have delivered their queued changes. Returns a line about each mount that
+    /// has not. If the caller `reports` them, that includes those that have lost changes since the last report.
+    pub fn drain_mounts(&self, id: VolumeId, reports: bool) -> anyhow::Result<Vec<(ClientId, String)>> {
+        let served = self.with_mounts(id)?;
+        let drain = move |volume| writeback::drain(volume, reports);
+        let drains = served.shards().iter().map(|shard| shard.health.unless_stalled(shard.run(drain)));
+        // Every shard knows every permit, so a stalled one can be left out.
+        let silent = block_on(join_all(drains)).into_iter().flatten().flatten().flatten();
+        let silent = silent.map(|id| (id, "has not delivered its queued changes, which may be lost".to_owned()));
+        let failed = if reports { served.activity.take_new_failures() } else { Vec::new() };
+        let failed = failed.into_iter().map(|(id, Failures { count, first })| {
+            (id, format!("has lost {count} queued change(s), which its log lists; the first: {first}"))
+        });
+        let describe = |(id, problem): (ClientId, String)| {
+            let host = served.activity.host_of(id).map_or(String::new(), |host| format!(" on {host}"));
+            (id, format!("mount {}{host} {problem}", &id.hex()[..8]))
+        };
+        Ok(failed.chain(silent).map(describe).collect())
     }
 
     /// Stops renewing a mount's lease. A restart of this node forgets that.

@@ -16,6 +16,7 @@ use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, GrantKey, NodeId};
 use brickfs_common::leases::{LeaseKey, LeaseRequest};
 use brickfs_common::stripes::{piece_of, with_piece};
+use brickfs_common::writeback::{Status, Tag};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,6 +70,7 @@ impl Access {
             return Err(format!("client '{name}' may not use this volume"));
         }
         hello.client = compute_mount_id(client.id, hello.client);
+        self.admit_status(&mut hello.writeback);
         if let Some(cipher) = &self.cipher {
             for (object, _) in &mut hello.open_objects {
                 object.gfid = cipher.decipher(object.gfid);
@@ -84,6 +86,13 @@ impl Access {
     pub fn admit(&self, header: &mut CallHeader, fop: &mut Fop) -> Result<bool, Errno> {
         if self.grant.client.read_only && (fop.is_mutation() || matches!(fop, Fop::Open { writes: true, .. })) {
             return Err(Errno::EROFS);
+        }
+        self.admit_status(&mut header.writeback);
+        if let Some(queued) = &mut header.queued {
+            if self.grant.client.squash_root || self.is_enciphered() && matches!(fop, Fop::Make { .. }) {
+                return Err(Errno::EPERM);
+            }
+            self.cipher.iter().for_each(|cipher| queued.gfid = cipher.decipher(queued.gfid));
         }
         if self.grant.client.squash_root {
             // To chown(2) the highest number means "as it is", and what is new is root's.
@@ -104,6 +113,17 @@ impl Access {
             }
         }
         Ok(self.grant.client.squash_root)
+    }
+
+    /// A client gets no permit if the server has to check its changes. One that is confined to a directory cannot choose
+    /// gfids, so it may queue only removals.
+    fn admit_status(&self, status: &mut Option<Box<Status>>) {
+        if self.grant.client.read_only || self.grant.client.squash_root {
+            *status = None;
+        }
+        if let Some(status) = status.as_mut().filter(|_| self.is_enciphered()) {
+            status.tag = status.tag.map(Tag::without_directories);
+        }
     }
 
     /// A lease request as the bricks name its files. A client whose permissions the server checks gets no leases, because

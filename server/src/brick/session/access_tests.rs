@@ -207,6 +207,7 @@ fn hello(volume_id: Option<VolumeId>) -> Hello {
         locks: vec![OwnedLock { gfid: Gfid([1; 16]), owner: 1, lock, proof: None }],
         epochs: Vec::new(),
         reclaimed_in: Vec::new(),
+        writeback: None,
         origin: Origin::default(),
     }
 }

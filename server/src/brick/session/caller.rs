@@ -50,6 +50,9 @@ impl Caller {
         if matches!(fop, Fop::Renew) {
             self.volume.lock().clients.note_renewal(self.client, self.session, header);
         }
+        if let Some(status) = &header.writeback {
+            self.activity.note_failures(self.client, &status.failures);
+        }
         let measurement = self.activity.begin(self.client, header, &fop);
         let outcome = pipeline::call(self.request(header, fop));
         let Some(measurement) = measurement else { return outcome };

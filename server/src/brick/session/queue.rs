@@ -14,6 +14,7 @@ use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::NodeId;
 use brickfs_common::leases::LeaseRequest;
+use brickfs_common::writeback::Offer;
 use futures::executor::block_on;
 use std::sync::{Arc, Mutex, Once, PoisonError};
 use std::task::{Context, Poll, Waker};
@@ -64,13 +65,14 @@ pub(super) struct ReplyTo {
 pub(super) enum Combine {
     /// The first one counts.
     First,
-    /// Their free space is added up, unless one fails.
+    /// Their free space is added up, or their offers are combined, unless one fails.
     Sum,
 }
 
 struct Parts {
     left: usize,
     space: StatFs,
+    offer: Option<Offer>,
     room: Room,
 }
 
@@ -82,7 +84,7 @@ impl ReplyTo {
     /// One for each of `count` shards.
     pub fn split(self, count: usize, combine: Combine) -> Vec<ReplyTo> {
         let left = if combine == Combine::Sum { count } else { 1 };
-        let parts = Arc::new(Mutex::new(Some(Parts { left, space: StatFs::default(), room: self.room })));
+        let parts = Arc::new(Mutex::new(Some(Parts { left, space: StatFs::default(), offer: None, room: self.room })));
         (0..count).map(|_| ReplyTo { parts: Some(parts.clone()), ..ReplyTo::new(&self.replies, None) }).collect()
     }
 
@@ -111,6 +113,10 @@ fn add_part(pending: &mut Option<Parts>, mut reply: FopReply) -> Option<(FopRepl
             free_inodes: sum(|it| it.free_inodes),
         };
         parts.space = *space;
+    }
+    if let Ok(Answer::Data(data)) = &mut reply.result {
+        parts.offer = Offer::decode(data).into_iter().chain(parts.offer).reduce(Offer::and);
+        parts.offer.iter().for_each(|offer| *data = offer.encode());
     }
     parts.left -= 1;
     pending.take_if(|parts| parts.left == 0 || reply.result.is_err()).map(|parts| (reply, parts.room))

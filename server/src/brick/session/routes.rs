@@ -86,6 +86,9 @@ impl Routes {
             _ if request.lease.as_ref().is_some_and(|lease| lease.report.is_some()) => {
                 self.push_to(addressed, request, bytes).await
             }
+            Fop::Renew if request.header.writeback.is_some() => {
+                self.push_to_several((0..self.queues.len()).collect(), Combine::Sum, request).await
+            }
             // It also says whether the client has locks, which every shard needs to know.
             Fop::Renew => self.push_to_several((0..self.queues.len()).collect(), Combine::First, request).await,
             Fop::StatFs => {

@@ -43,6 +43,9 @@ pub(super) fn describe(volume: &str, order: &SnapshotOrder) -> Option<String> {
 
 /// Commits an order. The bricks carry it out in the background.
 pub(super) fn change(manager: &Manager, id: CommandId, volume: &str, order: &SnapshotOrder) -> anyhow::Result<()> {
+    if matches!(order, SnapshotOrder::Create { .. }) {
+        super::activity::await_mounts(manager, volume);
+    }
     let volume = manager.volume(volume)?;
     propose_checked(manager, id, || {
         Ok(Command::Snapshot { volume: volume.map.id, action: action_for(manager, &volume, order)?, now_ms: now_ms() })

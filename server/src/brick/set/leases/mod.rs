@@ -1,6 +1,7 @@
 //! The server's side of cache leases (`docs/internals/leases.md`). `Leases` drives the `Table` that the sets of a shard
 //! share: it sends the recalls, and wakes the replies that wait for them. `recalls` derives recalls from changes.
 
+mod permits;
 pub mod recalls;
 mod recent;
 mod table;
@@ -9,8 +10,9 @@ pub use table::{Application, Table};
 
 use crate::brick::set::{Retry, Stop};
 use brickfs_common::activity::LeaseCounts;
-use brickfs_common::ids::ClientId;
+use brickfs_common::ids::{ClientId, Gfid};
 use brickfs_common::leases::Recall;
+use brickfs_common::writeback::Tag;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use table::{Limits, RecallId};
@@ -123,6 +125,11 @@ impl Leases {
         let mut driver = self.lock();
         (driver.is_ticking, driver.waiters) = (false, BTreeMap::new());
         driver.sessions.clear();
+    }
+
+    /// See `Permits::owner_of`.
+    pub fn owner_of(&self, directory: Gfid, user: ClientId) -> Option<ClientId> {
+        Tag::of_directory(directory).and_then(|_| self.lock().table.permits.owner_of(directory, user))
     }
 
     /// The counts of the shard.

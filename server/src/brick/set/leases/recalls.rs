@@ -33,8 +33,11 @@ impl Rule for RecallLeases {
             }
             let author = change.author().filter(|it| table.will_apply(it.client, it.request)).map(|it| it.client);
             let mut changed = Changed { author: author.or(set.acting_for), ..Changed::default() };
+            let queues = changed.author.is_some_and(|author| table.permits.is_holder(author));
             for step in change.steps() {
                 match step {
+                    // Its next removal needs the lease. A touch that misses its reply is repeated without an author.
+                    Step::TouchFrom { gfid, .. } if queues => changed.named.push(object(gfid)),
                     // The preparation has recalled these, and none was granted since.
                     Step::Finish { tx, items, .. } if is_prepared(set, tx) => {
                         items.iter().flat_map(keys_of_item).for_each(|key| table.withhold((set.id, key)));

@@ -9,6 +9,7 @@
 //! The recall of a change is *awaited* until its acknowledgement or the end of the holder's term, and replies about the
 //! change's subjects wait for it. The entry stays until the acknowledgement, because the holder may have the file open.
 
+use super::permits::Permits;
 use super::recent::Recent;
 use brickfs_common::activity::LeaseCounts;
 use brickfs_common::fop::ObjectRef;
@@ -16,6 +17,7 @@ use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::leases::{Cause, Grant, Lease, LeaseKey, Recall, TERM};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Added to a term, for clocks that run at different rates.
@@ -99,6 +101,8 @@ struct Awaited {
 
 /// See the module.
 pub struct Table {
+    /// The mounts that may have queued changes.
+    pub permits: Permits,
     limits: Limits,
     mounts: BTreeMap<ClientId, Mount>,
     entries: BTreeMap<(LeaseKey, SetId, ClientId), Entry>,
@@ -116,7 +120,19 @@ pub struct Table {
 impl Table {
     pub fn new(limits: Limits) -> Table {
         let (mounts, entries, awaited, recent, contended, spared, freed, counts, outbox) = Default::default();
-        Table { limits, mounts, entries, awaited, recent, contended, spared, freed, counts, outbox }
+        Table {
+            permits: Permits::default(),
+            limits,
+            mounts,
+            entries,
+            awaited,
+            recent,
+            contended,
+            spared,
+            freed,
+            counts,
+            outbox,
+        }
     }
 
     /// These clients may have a term from an earlier process. All replies wait until they reconnect or it has ended.
@@ -246,6 +262,17 @@ impl Table {
         holder.until = holder.until.filter(|_| keys.is_some());
         self.outbox.push((client, Recall { set, number, keys, cause }));
         Some((client, set, number))
+    }
+
+    /// Recalls a mount's permit, and returns a channel that closes when it has ended. A mount that has never had a lease
+    /// here learns of that from the answer to its next status.
+    pub fn recall_permit(&mut self, client: ClientId, now: Instant) -> oneshot::Receiver<()> {
+        let (tag, ended) = self.permits.recall(client);
+        let set = self.mounts.get(&client).and_then(|mount| mount.sets.keys().next().copied());
+        if let Some((tag, set)) = tag.zip(set) {
+            self.recall(client, set, Some(vec![tag.recall_key()]), Cause::Limit, now);
+        }
+        ended
     }
 
     /// Recalls the leases on what is about to change.

@@ -8,6 +8,7 @@ use crate::brick::set::directories::inherited::DEFAULT_ACL;
 use crate::brick::set::replication::capacity::check_xattr_total;
 use crate::brick::set::{Asker, Stop};
 use crate::brick::store::{BrickStore, xattrs};
+use crate::brick::volume::sessions::writeback;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
 use brickfs_common::attr::{Attr, Kind, SetAttr, SetTime, Timestamp, without_suidgid};
 use brickfs_common::errno::Errno;
@@ -32,7 +33,10 @@ pub async fn set_attr(volume: &Volume, ask: Ask, object: ObjectRef, set: SetAttr
         if before.kind == Kind::Directory && (set.perm.is_some() || set.gid.is_some()) {
             inherited::check_room(state.set(object.home)?, &object.gfid)?;
         }
-        let reply = commit_attrs(&mut state, ask.asker, &before, set)?;
+        writeback::check_unchanged(&mut state, &ask, object)?;
+        // A directory's ctime keeps a late touch from overriding its times.
+        let time = if before.kind == Kind::Directory { state.now() } else { writeback::ctime_for(&ask, state.now()) };
+        let reply = commit_attrs(&mut state, (ask.asker, time), &before, set)?;
         let inherits = before.kind == Kind::Directory
             && reply.attr.as_ref().is_some_and(|after| inherited_part(&before) != inherited_part(after));
         if inherits {
@@ -88,9 +92,8 @@ fn inherited_part(attr: &Attr) -> (u32, u32, u32) {
 }
 
 /// Changes attributes of an object that is `before` now.
-pub fn commit_attrs(state: &mut State, asker: Asker, before: &Attr, set: SetAttr) -> Result<FopReply, Stop> {
+fn commit_attrs(state: &mut State, (asker, time): (Asker, Timestamp), before: &Attr, set: SetAttr) -> Ran {
     let object = ObjectRef { gfid: before.gfid, home: before.home };
-    let time = state.now();
     let mut perm = set.perm.map(|perm| perm & 0o7777);
     if let Some(size) = set.size {
         match before.kind {

@@ -9,6 +9,7 @@ use crate::brick::set::{Look, Retry, Stop};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::rebalance::overflow;
 use crate::brick::volume::rebalance::owner::owner_of;
+use crate::brick::volume::sessions::writeback;
 use crate::brick::volume::{Ask, Ran, State, Volume, done, known};
 use brickfs_common::acl::compute_inherited;
 use brickfs_common::attr::{Kind, without_suidgid};
@@ -17,6 +18,7 @@ use brickfs_common::fop::{FopReply, Making, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use brickfs_common::stripes::is_partial;
+use brickfs_common::writeback::{Queued, complete_gfid};
 
 /// A setgid directory hands its group on.
 const SETGID: u32 = 0o2000;
@@ -51,13 +53,19 @@ pub async fn make(
     if parent.gfid == Gfid::ROOT && name.is_reserved_in_root() {
         return Err(Errno::EPERM.into());
     }
+    if let Some(Queued { gfid, time, .. }) = ask.queued
+        && gfid != complete_gfid(gfid, (parent.gfid, name), time)
+    {
+        return Err(Errno::EINVAL.into());
+    }
     let set = owner_of(volume, parent.gfid, name).await?;
     let order = Order { ask: &ask, parent, name, making: &making, perm, umask };
     if making == Making::UnnamedFile {
         return Box::pin(unnamed::make(volume, &order, set)).await;
     }
-    let (is_asked, may_overflow) =
-        (lookup::check_asked(volume, &ask, set).is_ok(), overflow::applies_to(volume, &making));
+    // A mount that has chosen the gfid has predicted the home too.
+    let may_overflow = ask.queued.is_none() && overflow::applies_to(volume, &making);
+    let is_asked = lookup::check_asked(volume, &ask, set).is_ok();
     for _ in 0..CHOICES_MAX {
         let home = match (is_asked, may_overflow) {
             (true, true) => overflow::choose(volume, set).await?,
@@ -72,6 +80,7 @@ pub async fn make(
             false => Box::pin(make_elsewhere(volume, &order, set, home.filter(|home| *home != set))).await,
         };
         if !matches!(ran, Err(Stop::Failed(Errno::ENOSPC)))
+            || ask.queued.is_some()
             || !Box::pin(overflow::reconsider(volume, (set, home.unwrap_or(set)))).await
         {
             return ran;
@@ -120,6 +129,14 @@ async fn make_elsewhere(volume: &Volume, order: &Order<'_>, owner: SetId, home: 
 /// O_CREAT of a name that exists. The caller's kernel takes the file for new and has checked no permission: so it is
 /// opened for root, and for an owner who may read and write it. Others get EEXIST, and look it up.
 async fn make_existing(volume: &Volume, ask: &Ask, parent: ObjectRef, found: &Found, making: &Making) -> Ran {
+    if ask.queued.is_some_and(|queued| queued.gfid == found.object.gfid) {
+        // This request has run before, and its stored result is gone.
+        lookup::check_asked(volume, ask, found.object.home)?;
+        if let Making::File { open: true, .. } = making {
+            open_existing(&mut volume.lock(), ask, found.object, false)?;
+        }
+        return Ok(volume.reply_names(ask, Some(found.object), parent, None, &[]).await);
+    }
     let Making::File { open, exclusive: false, truncate } = making else { return Err(Errno::EEXIST.into()) };
     match found.kind {
         Kind::File => {}
@@ -138,6 +155,7 @@ async fn make_existing(volume: &Volume, ask: &Ask, parent: ObjectRef, found: &Fo
         return Err(Errno::EEXIST.into());
     }
     if *open {
+        writeback::note_open(&mut volume.lock(), ask, found.object.gfid);
         open_existing(&mut volume.lock(), ask, found.object, *truncate)?;
     }
     Ok(volume.reply_names(ask, Some(found.object), parent, None, &[]).await)
@@ -197,8 +215,13 @@ pub fn choose_object(store: &mut dyn BrickStore, order: &Order<'_>) -> Result<Ne
     if hands_group_on && is_directory {
         inherited.perm |= SETGID;
     }
+    let gfid = match order.ask.queued {
+        Some(queued) if store.meta(&queued.gfid).is_ok() => return Err(Errno::EEXIST.into()),
+        Some(queued) => queued.gfid,
+        None => store.choose_gfid(),
+    };
     Ok(NewObject {
-        gfid: store.choose_gfid().0,
+        gfid: gfid.0,
         kind,
         perm: inherited.perm,
         uid: order.ask.uid,

@@ -8,6 +8,7 @@ use crate::brick::records::effect::{Claim, Effect, Item, Old, Outcome, Place, Re
 use crate::brick::set::transactions::outcome;
 use crate::brick::set::{Retry, Stop};
 use crate::brick::volume::rebalance::owner::owner_of;
+use crate::brick::volume::sessions::writeback;
 use crate::brick::volume::{Ask, PeerCall, Ran, Volume, known};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
@@ -18,6 +19,7 @@ use futures::future::join;
 pub async fn unlink(volume: &Volume, ask: Ask, parent: ObjectRef, name: &Name) -> Ran {
     for _ in 0..ATTEMPTS_MAX {
         let found = lookup::find_for_change(volume, &ask, parent, name).await?;
+        writeback::check_same(&ask, found.object)?;
         if found.kind == Kind::Directory {
             return Err(Errno::EISDIR.into());
         }
@@ -54,6 +56,8 @@ fn try_unlink(
     if is_moved || !engine.store().bears(&gfid, &parent.gfid, name.as_bytes())? {
         return Ok(None);
     }
+    writeback::check_unused(&mut state, ask, found.object)?;
+    let engine = state.set(home)?;
     let rest = outcome::rest_without(engine, &context, &gfid)?;
     let mut steps = vec![Step::Unlink { gfid: gfid.0, place: Place::new(parent.gfid, name), rest }];
     steps.extend(engine.touch_steps(&[(parent.gfid, 0)])?);
@@ -81,6 +85,8 @@ pub async fn drop_claim_of(volume: &Volume, found: &Found, parent: ObjectRef, na
 pub async fn rmdir(volume: &Volume, ask: Ask, parent: ObjectRef, name: &Name) -> Ran {
     for attempt in 0..ATTEMPTS_MAX {
         let found = lookup::find_for_change(volume, &ask, parent, name).await?;
+        writeback::check_same(&ask, found.object)?;
+        writeback::check_shared(volume, &ask, found.object.gfid)?;
         if found.kind != Kind::Directory {
             return Err(Errno::ENOTDIR.into());
         }

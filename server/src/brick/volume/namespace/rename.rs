@@ -12,6 +12,7 @@ use crate::brick::set::{Retry, Stop};
 use crate::brick::store::BrickStore;
 use crate::brick::volume::rebalance::calls::Call;
 use crate::brick::volume::rebalance::owner::owner_of;
+use crate::brick::volume::sessions::writeback;
 use crate::brick::volume::{Ask, PeerCall, PeerReply, Ran, Volume, known};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
@@ -264,6 +265,9 @@ async fn rename_locked(
     }
     if !hold_both(volume, it, tx).await? {
         return Ok(None);
+    }
+    for found in [Some(&it.source), it.target.as_ref()].into_iter().flatten() {
+        writeback::check_shared(volume, it.ask, found.object.gfid)?;
     }
     if walks {
         if it.moves_dir() && is_below(volume, it.new.parent, it.source.object.gfid).await? {

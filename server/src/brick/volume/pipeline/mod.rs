@@ -1,7 +1,8 @@
 //! The path of a client's request through a volume. `call` is the entry, and each stage is one function below.
 //!
 //! ```text
-//! prefetch   A lookup waits while another thread reads its uncached metadata.
+//! prefetch   A lookup waits while another thread reads its uncached metadata. A request in another mount's private
+//!            directory waits for that mount's queued changes.
 //! admit      May this replica decide now? Is the session valid? Has the request run before?      one lock section
 //! route      Which code serves it: a stored result, a running duplicate, stripes, or `operations`?
 //! execute    The operation decides, logs and applies its effect, and sends it to the backups.
@@ -25,6 +26,7 @@ use super::rebalance::locate;
 use super::rebalance::locate::Address;
 use super::replication::{damaged_reads, read_check};
 use super::request::{Outcome, Progress, Ran, Request, from_reply, to_reply};
+use super::sessions::writeback;
 use crate::brick::set::admission::{Denied, Ticket};
 use crate::brick::set::replication::shard::Shard as _;
 use crate::brick::set::replication::{driver, replies};
@@ -66,6 +68,13 @@ pub fn refuse(request: Request, refusal: Stop) -> Outcome {
 }
 
 fn prefetch_and_run(request: &Request) -> Progress {
+    if let Some(delivered) = writeback::wait_for_owners(request) {
+        let request = request.clone();
+        return Outcome::Waiting(Box::pin(async move {
+            delivered.await?;
+            run_to_end(request).await
+        }));
+    }
     let Some(read) = prefetch::for_request(request) else { return run(request) };
     let request = request.clone();
     Outcome::Waiting(Box::pin(async move {
@@ -143,6 +152,9 @@ async fn resume(mut request: Request, mut attempted: Result<Progress, Ticket>) -
 fn route(request: &Request, fop: Fop, standing: Standing) -> Progress {
     let (volume, ask) = (&request.volume, request.ask());
     route::note_sync(volume, &request.fop);
+    if let (Standing::New, Some(status)) = (&standing, &request.header.writeback) {
+        return Outcome::Reply(Ok(writeback::answer_status(&mut volume.lock(), &ask, status)));
+    }
     match standing {
         Standing::New => match route::sort(volume, ask, &fop, request.header.fence) {
             Verdict::Run(None) => operations::execute(volume, ask, fop),

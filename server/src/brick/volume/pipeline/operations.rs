@@ -8,12 +8,12 @@ use crate::brick::volume::data::{disks, file_io, fsync, ranges, truncation};
 use crate::brick::volume::namespace::{attrs, file_handles, inheritance, link, listing, lookup, make, remove, rename};
 use crate::brick::volume::quotas::surveys;
 use crate::brick::volume::request::{Ask, Outcome, Progress, Ran, Request, from_reply, running, with_others};
-use crate::brick::volume::sessions::locks;
+use crate::brick::volume::sessions::{locks, writeback};
 use crate::brick::volume::stripes::route;
 use crate::brick::volume::{Volume, done};
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::queried_inode;
-use brickfs_common::fop::{Fop, Making};
+use brickfs_common::fop::{Fop, FopReply, Making};
 use brickfs_common::quota::report::queried_object;
 
 /// Runs a new request as far as it can go without waiting.
@@ -71,7 +71,10 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         Fop::ReadLink { object } => {
             state.set(object.home).and_then(|home| attrs::read_link(home.store(), request, *object))
         }
-        Fop::Open { object, truncate, wants_descriptor, wants_content, .. } => {
+        Fop::Open { object, truncate, writes, wants_descriptor, wants_content } => {
+            if *writes {
+                writeback::note_open(&mut state, ask, object.gfid);
+            }
             let opened = file_io::open_file(&mut state, ask, *object, *truncate, *wants_descriptor);
             let opened = opened.map(|reply| with_others(&mut state, asker.client, reply));
             opened.map(|reply| if *wants_content { file_io::with_content(&mut state, ask, reply) } else { reply })
@@ -80,7 +83,13 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         Fop::Read { object, offset, size, wants_descriptor } => {
             return Some(file_io::read(&mut state, ask, *object, (*offset, *size), *wants_descriptor));
         }
-        Fop::Write { object, offset, data, flags } => file_io::write(&mut state, asker, *object, *offset, data, *flags),
+        Fop::Write { object, offset, data, flags } => {
+            let written = writeback::check_unchanged(&mut state, ask, *object)
+                .and_then(|()| file_io::write(&mut state, asker, *object, *offset, data, *flags));
+            // The next queued change of the file names its ctime.
+            let attr = ask.queued.and_then(|_| state.attr_at_home(*object).ok());
+            written.map(|reply| FopReply { attr: attr.or(reply.attr), ..reply })
+        }
         Fop::Fallocate { object, mode, offset, length } => {
             ranges::fallocate(&mut state, ask, *object, *mode, (*offset, *length))
         }
@@ -111,6 +120,9 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
             let found = lookup::lookup(volume, ask, parent, &name).await?;
             let mut state = volume.lock();
             let reply = file_io::open_found(&mut state, &ask, found, wants_content);
+            if let Some(attr) = reply.attr.as_ref().filter(|_| reply.opened && !wants_content) {
+                writeback::note_open(&mut state, &ask, attr.gfid);
+            }
             let reply = if reply.opened { with_others(&mut state, ask.asker.client, reply) } else { reply };
             Ok(if wants_content && reply.opened { file_io::with_content(&mut state, &ask, reply) } else { reply })
         }

@@ -7,6 +7,7 @@ use crate::brick::set::Asker;
 use crate::brick::volume::Volume;
 use brickfs_common::fop::{CallHeader, Fop};
 use brickfs_common::ids::{ClientId, SetId};
+use brickfs_common::writeback::Queued;
 pub use outcome::{Outcome, Progress, Ran, from_reply, to_reply, with_others};
 
 /// A client's request.
@@ -41,6 +42,8 @@ pub struct Ask {
     pub gid: u32,
     /// See `CallHeader::is_prefetch`.
     pub is_prefetch: bool,
+    /// See `CallHeader::queued`.
+    pub queued: Option<Queued>,
 }
 
 impl Request {
@@ -62,6 +65,7 @@ impl Request {
     /// See `Ask`.
     pub fn ask(&self) -> Ask {
         let asker = Asker { client: self.client, request: self.number() };
-        Ask { asker, set: self.set(), uid: self.header.uid, gid: self.header.gid, is_prefetch: self.header.is_prefetch }
+        let CallHeader { uid, gid, is_prefetch, queued, .. } = self.header;
+        Ask { asker, set: self.set(), uid, gid, is_prefetch, queued }
     }
 }

@@ -149,7 +149,7 @@ fn changes_owners(map: &VolumeMap) -> bool {
 }
 
 /// Whether a set decides everything that its leases would cover, and changes it only by effects.
-fn may_grant(state: &mut State, set: SetId) -> bool {
+pub(super) fn may_grant(state: &mut State, set: SetId) -> bool {
     let is_on = state.options.has_cache_leases && state.world.cluster_version() >= CLUSTER_VERSION_0_3;
     is_on
         && !changes_owners(&state.map)
@@ -179,12 +179,14 @@ pub fn tick(state: &mut State) {
         return state.clients.leases.stop();
     }
     state.clients.leases.tick();
+    super::writeback::tick(state);
     delete_spared(state);
 }
 
 /// After a restart, waits for the terms that the last process may have granted to the clients that its bricks have
 /// `noted`. A replicated set needs no such wait, because it serves only after a whole primary lease.
 pub fn inherit(state: &mut State, noted: &[ClientId]) {
+    state.clients.leases.with(|table| table.permits.expected.extend(noted));
     if state.options.has_cache_leases && state.bricks().any(|engine| !engine.can_fail_over()) {
         // A power loss may have erased notes. No client has this ID, so the wait lasts a whole term.
         let unknown = state.bricks().any(|engine| engine.is_in_doubt()).then_some(ClientId([0; 16]));

@@ -5,6 +5,7 @@
 //! | `handshake` | starts a session |
 //! | `clients` | leases, open files and stored results |
 //! | `leases` | grants cache leases |
+//! | `writeback` | serves the mounts that queue their changes |
 //! | `contacts` | when each mount was last heard |
 //! | `locks`, `lock_table`, `node_locks`, `lock_grace` | file locks, and their reclaim after a failover |
 //! | `reclaims` | proves granted locks and verifies reclaimed ones |
@@ -25,3 +26,4 @@ pub mod node_locks;
 pub mod orphans;
 mod reclaims;
 pub mod tokens;
+pub mod writeback;

@@ -1,0 +1,68 @@
+//! The changes from the backlog that have failed. No program was waiting for them, so they are logged, told to the servers,
+//! and reported by the next calls that rely on them. The mount queues nothing after the first, which limits their number.
+
+use super::backlog::Entry;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Fop, Making};
+use brickfs_common::ids::Gfid;
+use brickfs_common::writeback::Failures;
+use std::collections::BTreeMap;
+
+/// A call that reports a failure of its object, or of anything below it, once.
+#[derive(Clone, Copy)]
+pub enum Reporter {
+    Fsync,
+    /// A rename or a link, which would put an incomplete file or tree in the place of a good one.
+    NewName,
+}
+
+/// See the module.
+#[derive(Default)]
+pub struct LateFailures {
+    /// By object, the error that each `Reporter` has yet to return.
+    unreported: BTreeMap<Gfid, [Option<Errno>; 2]>,
+    summary: Failures,
+    first_error: Option<Errno>,
+}
+
+fn verb(fop: &Fop) -> &'static str {
+    match fop {
+        Fop::Make { making: Making::Directory, .. } => "mkdir",
+        Fop::Make { .. } => "create",
+        Fop::Write { .. } => "write",
+        Fop::Unlink { .. } => "unlink",
+        Fop::Rmdir { .. } => "rmdir",
+        _ => "setattr",
+    }
+}
+
+impl LateFailures {
+    pub fn add(&mut self, entry: &Entry, errno: Errno) {
+        let path = String::from_utf8_lossy(&entry.place.path);
+        let reason = if errno == Errno::EBUSY { "another mount has used the file".into() } else { errno.to_string() };
+        let text = format!("{} {path:?}: {reason}", verb(&entry.fop));
+        tracing::error!("a queued change has failed, after its program was told of success: {text}");
+        if self.first_error.is_none() {
+            tracing::warn!("this mount is synchronous until it is mounted again");
+            (self.summary, self.first_error) = (Failures::new(0, &text), Some(errno));
+        }
+        self.summary.count += 1;
+        for gfid in entry.place.directories.iter().chain(&entry.damaged()) {
+            let errors = self.unreported.entry(*gfid).or_default();
+            errors.iter_mut().for_each(|error| _ = error.get_or_insert(errno));
+        }
+    }
+
+    /// The error that a call has to return.
+    pub fn take(&mut self, gfid: Gfid, reporter: Reporter) -> Result<(), Errno> {
+        self.unreported.get_mut(&gfid).and_then(|errors| errors[reporter as usize].take()).map_or(Ok(()), Err)
+    }
+
+    pub fn summary(&self) -> &Failures {
+        &self.summary
+    }
+
+    pub fn first_error(&self) -> Option<Errno> {
+        self.first_error
+    }
+}

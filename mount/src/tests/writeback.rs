@@ -1,0 +1,125 @@
+//! The backlog of a mount with `-o writeback`: its order, its limits and its failures.
+
+use super::*;
+use crate::Creating;
+use brickfs_common::attr::SetAttr;
+use brickfs_common::fop::{Making, RenameFlags};
+use brickfs_common::quota::Usage;
+use brickfs_common::writeback::Tag;
+
+const PROGRAM: Caller = Caller { pid: 5, ..ME };
+
+/// A mount with a private directory.
+fn private() -> (Rig, u64) {
+    let (rig, room) = (Rig::with(Consistency::Coherent), Usage { bytes: 1 << 40, inodes: 1 << 30 });
+    *lock(&rig.brick.offer) = Some(Offer { is_granted: true, tag: Tag(7), now: Timestamp { sec: 200, nsec: 0 }, room });
+    rig.fs.use_writeback();
+    let made = rig.start_mkdir(ROOT, "new");
+    let gfid = lock(&rig.brick.queued)[0].gfid;
+    rig.answer(with(Attr { gfid, ..attr(1, Kind::Directory, 0) }));
+    let ino = made.take().unwrap().ino;
+    (rig, ino)
+}
+
+impl Rig {
+    fn start_mkdir(&self, parent: u64, name: &str) -> Answered<Told> {
+        let name = name.to_owned();
+        ask!(self, make(PROGRAM, (parent, name.as_bytes()), (Making::Directory, 0o755, 0)))
+    }
+
+    /// Creates a file in a private directory, and writes two pieces.
+    fn private_file(&self, parent: u64, name: &'static str) -> (u64, u64) {
+        let creating = Creating { parent, perm: 0o644, umask: 0, flags: libc::O_WRONLY | libc::O_CREAT };
+        let (told, opened) = ask!(self, create(PROGRAM, name.as_bytes(), creating)).take().unwrap();
+        [0, 2]
+            .into_iter()
+            .for_each(|offset| assert_eq!(self.write(told.ino, opened.handle, offset, b"ab").take(), Ok(2)));
+        (told.ino, opened.handle)
+    }
+
+    /// Answers all calls, round by round, and returns the names of each round's.
+    fn rounds(&self) -> Vec<String> {
+        let round = || Some(self.waiting()).filter(|calls| !calls.is_empty());
+        let answer = |calls: &Vec<String>| calls.iter().for_each(|_| drop(self.answer(done())));
+        std::iter::from_fn(round).inspect(answer).map(|calls| calls.join(" ")).collect()
+    }
+}
+
+#[test]
+fn files_go_out_together_and_the_changes_of_each_in_order() {
+    let (rig, top) = private();
+    let directory = rig.start_mkdir(top, "sub").take().unwrap().ino;
+    for name in ["a", "b"] {
+        let (ino, handle) = rig.private_file(directory, name);
+        for set in [SetAttr { uid: Some(5), ..SetAttr::default() }, SetAttr { perm: Some(0o600), ..SetAttr::default() }]
+        {
+            ask!(rig, set_attr(ME, (ino, None), set)).take().unwrap();
+        }
+        assert_eq!(ask!(rig, flush(ME, (ino, handle), OWNER)).take(), Ok(()));
+        let Attr { size, uid, perm, .. } = rig.look_up(directory, name).take().unwrap().attr;
+        assert_eq!((size, uid, perm), (4, 5, 0o600));
+    }
+    assert_eq!(ask!(rig, unlink(ME, (directory, b"a"))).take(), Ok(()));
+    assert_eq!(rig.look_up(directory, "a").take(), Err(Errno::ENOENT));
+    assert_eq!(rig.rounds(), ["Make", "Make Make", "Write Write", "SetAttr SetAttr", "Unlink"]);
+}
+
+#[test]
+fn a_full_or_old_backlog_makes_programs_wait_until_their_timeout() {
+    let (rig, top) = private();
+    (0..1024).for_each(|number| drop(rig.start_mkdir(top, &number.to_string()).take().unwrap()));
+    let waiting = rig.start_mkdir(top, "more");
+    assert!(!waiting.is_there());
+    (0..200).for_each(|_| drop(rig.answer(done())));
+    assert!(waiting.take().is_ok());
+    *lock(&rig.machine.now) += Duration::from_secs(2);
+    let waiting = rig.start_mkdir(top, "late");
+    assert!(!waiting.is_there());
+    *lock(&rig.machine.now) += 2 * LEASE;
+    rig.fs.tick(rig.now());
+    assert_eq!((waiting.take(), rig.count_of("backlog")), (Err(Errno::EIO), 825));
+    assert_eq!(lock(&rig.brick.status).tag, Some(Tag(7)), "the permit is kept until the changes have arrived");
+    rig.rounds();
+    assert_eq!(lock(&rig.brick.status).tag, None);
+}
+
+#[test]
+fn a_failed_write_is_neither_published_nor_followed_by_a_removal() {
+    let (rig, top) = private();
+    let (source, copy) = (rig.private_file(top, "source"), rig.private_file(top, "copy"));
+    assert_eq!(ask!(rig, unlink(ME, (top, b"source"))).take(), Ok(()));
+    let renamed = ask!(rig, rename(ME, (top, b"copy"), (ROOT, b"good"), RenameFlags::default()));
+    (0..3).for_each(|_| drop(rig.answer(done())));
+    rig.answer(refused(Errno::EDQUOT));
+    assert_eq!((rig.rounds(), renamed.take()), (Vec::new(), Err(Errno::EDQUOT)));
+    let closed = [source, copy].map(|file| ask!(rig, flush(ME, file, OWNER)).take());
+    assert_eq!(closed, [Ok(()), Err(Errno::EDQUOT)]);
+    let failures = lock(&rig.brick.status).failures.clone();
+    assert_eq!((failures.count, &failures.first[..]), (3, "write \"/new/copy\": EDQUOT"));
+    for expected in [Err(Errno::EDQUOT), Ok(())] {
+        let synced = ask!(rig, fsync(ME, copy, false));
+        rig.rounds();
+        assert_eq!(synced.take(), expected);
+    }
+}
+
+#[test]
+fn a_slow_write_is_not_taken_for_another_mounts() {
+    let (rig, top) = private();
+    let file = rig.private_file(top, "slow");
+    *lock(&rig.machine.now) += Duration::from_secs(3);
+    rig.rounds();
+    assert_eq!(ask!(rig, flush(ME, file, OWNER)).take(), Ok(()));
+    let times = lock(&rig.brick.queued).pop().unwrap();
+    assert!(times.time.sec == 200 && times.ctime_max.unwrap().sec > 203, "{times:?}");
+}
+
+#[test]
+fn a_change_that_was_sent_by_an_old_map_is_sent_once_more() {
+    let (rig, top) = private();
+    rig.start_mkdir(top, "sub").take().unwrap();
+    assert_eq!(ask!(rig, rmdir(ME, (top, b"sub"))).take(), Ok(()));
+    let answered = [done(), refused(Errno::ESTALE), refused(Errno::ESTALE)].map(|reply| rig.answer(reply));
+    assert!(matches!(answered, [Fop::Make { .. }, Fop::Rmdir { .. }, Fop::Rmdir { .. }]));
+    assert_eq!((rig.count_of("backlog"), rig.fs.late_failures().count), (0, 0));
+}
