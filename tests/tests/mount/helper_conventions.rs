@@ -23,7 +23,7 @@ const NEEDS: &[Need] =
 const SOON: Duration = Duration::from_secs(20);
 const UNMOUNT_ALL: &str = "umount -a -c -l -t fuse.brickfs";
 
-/// A mount namespace in which mount.brickfs is installed, everybody may open /dev/fuse, and /dev/log is `DIR/syslog`.
+/// A mount namespace in which the helpers are installed, everybody may open /dev/fuse, and /dev/log is `DIR/syslog`.
 struct Sandbox {
     keeper: Child,
     dir: PathBuf,
@@ -36,10 +36,11 @@ impl Sandbox {
             fs::create_dir(dir.join(name)).at(&dir)?;
         }
         let programs = program("brickfs")?.parent().context("no parent")?.display().to_string();
-        let script = fs::read_to_string(project_dir().join("deploy/sbin/mount.brickfs"))?;
-        let helper = dir.join("sbin/mount.brickfs");
-        fs::write(&helper, script.replace("\nPATH=\"", &format!("\nPATH=\"{programs}:"))).at(&helper)?;
-        fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).at(&helper)?;
+        for name in ["sbin/mount.brickfs", "sbin/umount.fuse.brickfs"] {
+            let (script, helper) = (fs::read_to_string(project_dir().join("deploy").join(name))?, dir.join(name));
+            fs::write(&helper, script.replace("\nPATH=\"", &format!("\nPATH=\"{programs}:"))).at(&helper)?;
+            fs::set_permissions(&helper, fs::Permissions::from_mode(0o755)).at(&helper)?;
+        }
         let setup = format!(
             "{UNMOUNT_ALL}; set -e; ln -s {programs}/brickfs sbin
              mount -t overlay overlay -o lowerdir=$PWD/sbin:/sbin/ /sbin/
@@ -113,6 +114,30 @@ fn a_fake_mount_checks_the_options_and_mounts_nothing() {
         sandbox.shell("/sbin/mount.brickfs localhost:/vol point -f -o rw")?.ok()?;
         ensure!(sandbox.shell("mount -f -T fstab -o colour=red $PWD/point")?.refused(1)?.contains("colour"));
         ensure!(sandbox.mounts().is_empty(), "{:?}", sandbox.mounts());
+        Ok(())
+    });
+}
+
+#[test]
+fn umount_waits_for_queued_changes_and_for_nothing_else() {
+    case(NEEDS, |case| {
+        let (cluster, sandbox) = Sandbox::with_volume(case)?;
+        let (brickd, brick) = (cluster.brickd()?.pid(), cluster.bricks()[0].display());
+        let socket = cluster.socket().display().to_string();
+        // -c is how systemd calls it.
+        let queued = format!(
+            "mount -T fstab -o writeback $PWD/point && mkdir point/new || exit
+             (cd point/new; kill -STOP {brickd}; mkdir sub; echo text >sub/file)
+             (sleep 1; kill -CONT {brickd}) & umount -c $PWD/point && cat {brick}/new/sub/file"
+        );
+        let ordinary = format!(
+            "brickfs -f --socket {socket} point & until mountpoint -q point; do sleep 0.1; done
+             kill -STOP $! && timeout 10 umount -c $PWD/point; echo $?; kill -CONT $!"
+        );
+        for (line, expected) in [(queued, "text"), (ordinary, "0")] {
+            let output = sandbox.shell(&line)?.ok()?;
+            ensure!(output.trim() == expected && sandbox.mounts().is_empty(), "{output}: {:?}", sandbox.mounts());
+        }
         Ok(())
     });
 }

@@ -30,3 +30,4 @@ mod server_startup;
 mod shared_trees;
 mod signals;
 mod taking_turns;
+mod writeback;
