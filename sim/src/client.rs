@@ -289,6 +289,7 @@ impl Client {
             locks: Vec::new(),
             epochs: self.epochs(),
             reclaimed_in: Vec::new(),
+            writeback: None,
             origin: Default::default(),
         };
         self.edit_hello.borrow()(&mut hello);

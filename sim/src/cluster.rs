@@ -49,10 +49,12 @@ pub enum Event {
     /// A fault has made the coordinator of a snapshot start again.
     SnapshotRetry,
     Restore,
+    /// A mount with `-o writeback` has answered a change that the servers did not have yet.
+    QueuedChange,
 }
 
 impl Event {
-    pub const ALL: [Event; 23] = [
+    pub const ALL: [Event; 24] = [
         Event::Failover,
         Event::Heal,
         Event::FullHealResumed,
@@ -76,6 +78,7 @@ impl Event {
         Event::Snapshot,
         Event::SnapshotRetry,
         Event::Restore,
+        Event::QueuedChange,
     ];
 }
 

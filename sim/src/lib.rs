@@ -77,7 +77,7 @@ fn run(seed: u64) -> Report {
     })
 }
 
-async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<[Mount; Scenario::MOUNTS]>) {
+async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<Mount>>) {
     cluster.nodes.iter().for_each(|node| node.start(cluster));
     tokio::spawn(manager::watch_nodes(cluster.clone()));
     let Some(workload) = Workload::set_up(cluster, clients).await else { return };
@@ -88,7 +88,11 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<[Mou
     let loose =
         Mount::new(cluster, Scenario::CLIENTS + 1, Options { consistency: Consistency::Loose, ..Options::REMOTE })
             .await;
-    let mounts = mounts.get_or_init(|| [coherent, loose]);
+    let mut all = vec![coherent, loose];
+    if cluster.scenario.has_writeback {
+        all.push(Mount::new(cluster, Scenario::CLIENTS + 2, Options { has_writeback: true, ..Options::REMOTE }).await);
+    }
+    let mounts = mounts.get_or_init(|| all);
     futures::join!(workload.run(mounts), faults::inject(cluster), manager::resize(cluster));
     workload.scrub().await;
     come_to_rest(cluster).await;

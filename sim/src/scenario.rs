@@ -55,6 +55,8 @@ pub struct Scenario {
     pub has_quotas: bool,
     /// Whether the operator takes snapshots. The last one is restored at the end.
     pub has_snapshots: bool,
+    /// Whether a third mount has `-o writeback`.
+    pub has_writeback: bool,
     /// A script causes all faults, and no message is late by chance.
     pub is_scripted: bool,
 }
@@ -62,7 +64,7 @@ pub struct Scenario {
 impl Scenario {
     pub const CLIENTS: usize = 2;
     /// The caching mounts have the client numbers after those.
-    pub const MOUNTS: usize = 2;
+    pub const MOUNTS: usize = 3;
 
     pub fn of(seed: u64) -> Scenario {
         use Fault::{BadNetwork, Blackout, Kill, Partition, Pause, PowerLoss, SlowDisk, Switchover};
@@ -85,6 +87,7 @@ impl Scenario {
             checkpoint_ticks: rng.pick(&[None, Some(1), Some(2), Some(4), Some(15)]),
             has_quotas: rng.is_one_in(2),
             has_snapshots: rng.is_one_in(3),
+            has_writeback: rng.is_one_in(2),
             is_scripted: false,
         }
     }

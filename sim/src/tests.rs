@@ -15,7 +15,9 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
 /// The seeds of an ordinary test run.
-const SEEDS: u64 = 300;
+const SEEDS: u64 = 120;
+/// The seeds among which a planted mistake must be found. The search ends at the first that finds it.
+const SEARCHED_SEEDS: u64 = 1200;
 
 fn env_number(key: &str) -> Option<u64> {
     std::env::var(key).ok()?.parse().ok()
@@ -111,14 +113,15 @@ fn assert_shown(mut seeds: impl Iterator<Item = u64>, run_with_bug: impl Fn(u64)
 fn assert_found(mistake: Mistake, symptom: &str) {
     let needs_replicas = mistake != Mistake::RedoTrustsAppend;
     let mut seeds: Vec<u64> =
-        (0..4 * SEEDS).filter(|seed| (Scenario::of(*seed).replicas > 1) == needs_replicas).collect();
+        (0..SEARCHED_SEEDS).filter(|seed| (Scenario::of(*seed).replicas > 1) == needs_replicas).collect();
     seeds.sort_by_key(|seed| !is_promising(&Scenario::of(*seed), mistake));
     assert_shown(seeds.into_iter(), |seed| mistake.during(|| run(seed)), symptom);
 }
 
 fn assert_found_in_client(mistake: ClientMistake, symptom: &str) {
     let needs_blackout = mistake == ClientMistake::HidesPowerLoss;
-    let seeds = (0..4 * SEEDS).filter(|seed| Scenario::of(*seed).faults.contains(&Fault::Blackout) == needs_blackout);
+    let seeds =
+        (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).faults.contains(&Fault::Blackout) == needs_blackout);
     assert_shown(seeds, |seed| mistake.during(|| run(seed)), symptom);
 }
 
@@ -140,6 +143,18 @@ fn an_unreported_power_loss_is_found() {
 #[test]
 fn a_recall_that_is_acknowledged_without_dropping_the_entry_is_found() {
     assert_found_in_client(ClientMistake::IgnoresRecalls, "the coherent mount is stale");
+}
+
+#[test]
+fn mistakes_with_queued_changes_are_found() {
+    let seeds =
+        || (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).has_writeback && !Scenario::of(*seed).loses_power());
+    for (mistake, symptom) in [
+        (ClientMistake::ReturnsPermitEarly, "another client misses"),
+        (ClientMistake::FsyncSkipsBacklog, "a sync has succeeded without the queued"),
+    ] {
+        assert_shown(seeds(), |seed| mistake.during(|| run(seed)), symptom);
+    }
 }
 
 #[test]

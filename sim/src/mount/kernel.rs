@@ -11,7 +11,7 @@ use brickfs_common::attr::Attr;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
-use brickfs_mount::{Fs, Item, Kernel, Listing, NO_PAGES, Opened, Span, Told, Writing};
+use brickfs_mount::{Creating, Fs, Item, Kernel, Listing, NO_PAGES, Opened, Span, Told, Writing};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::channel::oneshot;
@@ -196,6 +196,27 @@ impl Mount {
         Ok(File { ino, opened })
     }
 
+    /// Creates a file exclusively, and opens it for writing.
+    pub async fn create(&self, (parent, name): Entry<'_>) -> Result<(Attr, File), Errno> {
+        let flags = libc::O_WRONLY | libc::O_CREAT | libc::O_EXCL;
+        let (creating, name) = (Creating { parent: self.ino(parent), perm: 0o644, umask: 0, flags }, name.to_owned());
+        let (told, opened) =
+            self.request("create", async move |fs| fs.create(PROGRAM, name.as_bytes(), creating).await).await?;
+        self.kernel.numbers.borrow_mut().insert(told.attr.gfid, told.ino);
+        Ok((told.attr, File { ino: told.ino, opened }))
+    }
+
+    /// Makes the system call for a `Fop::Make`, and returns the new object.
+    pub async fn make(&self, fop: Fop) -> Result<Attr, Errno> {
+        let Fop::Make { parent, name, making, perm, umask } = fop else { panic!("{fop:?} makes nothing") };
+        let parent = self.ino(parent);
+        let told = self
+            .request("make", async move |fs| fs.make(PROGRAM, (parent, name.as_bytes()), (making, perm, umask)).await)
+            .await?;
+        self.kernel.numbers.borrow_mut().insert(told.attr.gfid, told.ino);
+        Ok(told.attr)
+    }
+
     /// Reads from the start of a file.
     pub async fn read(&self, file: File, size: u32) -> Result<Bytes, Errno> {
         if !file.opened.file.is_cached() {
@@ -258,6 +279,7 @@ impl Mount {
             return written.and(self.close(file).await);
         }
         let names = match &fop {
+            Fop::Make { .. } => return self.make(fop).await.map(drop),
             Fop::Unlink { parent, name } | Fop::Rmdir { parent, name } => vec![(*parent, name)],
             Fop::Rename { parent, name, new_parent, new_name, .. } => vec![(*parent, name), (*new_parent, new_name)],
             _ => Vec::new(),
@@ -274,9 +296,6 @@ impl Mount {
 /// `first` and `second` are the inodes of `Fop::objects`.
 async fn send_change(fs: Arc<Fs>, [first, second]: [u64; 2], fop: Fop) -> Result<(), Errno> {
     match fop {
-        Fop::Make { name, making, perm, umask, .. } => {
-            fs.make(PROGRAM, (first, name.as_bytes()), (making, perm, umask)).await.map(drop)
-        }
         Fop::Unlink { name, .. } => fs.unlink(PROGRAM, (first, name.as_bytes())).await,
         Fop::Rmdir { name, .. } => fs.rmdir(PROGRAM, (first, name.as_bytes())).await,
         Fop::Link { new_name, .. } => fs.link(PROGRAM, first, (second, new_name.as_bytes())).await.map(drop),

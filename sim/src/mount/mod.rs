@@ -33,12 +33,19 @@ pub struct Options {
     pub timeout: Option<Duration>,
     /// Its calls acknowledge nothing, as if its first one still waited. So servers run the calls that it has given up.
     pub has_old_call: bool,
+    pub has_writeback: bool,
 }
 
 impl Options {
     /// A default mount on another host than the servers.
-    pub const REMOTE: Options =
-        Options { consistency: Consistency::Coherent, node: 0, is_local: false, timeout: None, has_old_call: false };
+    pub const REMOTE: Options = Options {
+        consistency: Consistency::Coherent,
+        node: 0,
+        is_local: false,
+        timeout: None,
+        has_old_call: false,
+        has_writeback: false,
+    };
 }
 
 /// See the module.
@@ -55,7 +62,7 @@ pub struct Mount {
 impl Mount {
     /// Mounts the volume as the client with this number. Its first node has to be running.
     pub async fn new(cluster: &Arc<Cluster>, index: usize, options: Options) -> Mount {
-        let Options { consistency, node, is_local, timeout, has_old_call } = options;
+        let Options { consistency, node, is_local, timeout, has_old_call, has_writeback } = options;
         let (id, kernel) = (ClientId([index as u8 + 1; 16]), kernel::Model::default());
         let machine = Machine::start(cluster, Host::Client(index), kernel.caches.clone());
         let target = if is_local { Target::Sockets(Vec::new()) } else { Target::Beside };
@@ -63,11 +70,19 @@ impl Mount {
         let network = connection::Network { machine: machine.clone(), first_node: node, has_old_call };
         let volume = Volume::connect_embedded(options, id, Arc::new(network)).await.expect("the node accepts a mount");
         let fs = Fs::mount(&volume, machine.clone(), volume.root(), consistency);
+        if has_writeback {
+            fs.use_writeback();
+        }
         Mount { fs, volume, id, staleness: consistency.timeout(), machine, kernel }
     }
 
     pub fn host(&self) -> Host {
         self.machine.host
+    }
+
+    /// Whether it has answered a change that the servers have not.
+    pub fn has_backlog(&self) -> bool {
+        self.fs.counts().into_iter().any(|(table, count)| table == "backlog" && count > 0)
     }
 
     /// SIGSTOP: for this long only the kernel's caches answer.

@@ -34,3 +34,4 @@ mod support;
 mod syncs;
 mod torn_changes;
 mod transactions;
+mod writeback;

@@ -12,6 +12,7 @@
 //! | `sequence` | write numbers across sets while snapshots are taken | a snapshot holds a prefix |
 //! | `cached` | read and change data and names through caching mounts | no mount is stale beyond its timeout |
 //! | `journal` | write, create and sync through those mounts | a sync or a close succeeds only with its data |
+//! | `unpacker` | build and remove trees with `-o writeback` | queued changes are seen, synced, and harm nobody |
 
 mod appends;
 mod cached;
@@ -24,6 +25,7 @@ mod rot;
 mod sequence;
 mod shared_names;
 mod tenants;
+mod unpacker;
 
 use super::client::{Answered, Client};
 use super::cluster::Cluster;
@@ -51,6 +53,7 @@ use std::pin::pin;
 use std::time::Duration;
 use tenants::Tenants;
 use tokio::time::{Instant, sleep};
+use unpacker::Unpacker;
 
 /// Programs start operations for this long, which covers the failovers and heals after the last fault.
 const WORK_TIME: Duration = Duration::from_millis(PHASE_MS as u64 + 4_000);
@@ -78,6 +81,7 @@ pub struct Workload<'a> {
     watchers: Watchers<'a>,
     /// One for each mount.
     journals: [Journal<'a>; 2],
+    unpacker: Unpacker<'a>,
 }
 
 impl<'a> Workload<'a> {
@@ -105,6 +109,7 @@ impl<'a> Workload<'a> {
                 rot: Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?).await?,
                 tenants: Tenants::set_up(cluster, client, root).await?,
                 sequence: Sequence::set_up(cluster, client, root).await?,
+                unpacker: Unpacker::set_up(cluster, client, root).await?,
                 outer,
                 shared_names: SharedNames::set_up(cluster, client, root).await?,
             };
@@ -135,19 +140,29 @@ impl<'a> Workload<'a> {
             self.sequence.operate(one).boxed_local(),
             self.watchers.change(end, one).boxed_local(),
         ];
-        let on_mounts = mounts.iter().zip(&self.journals).map(|(mount, it)| self.run_on(mount, it, end).boxed_local());
-        programs.into_iter().chain(on_mounts).collect::<FuturesUnordered<_>>().count().await;
+        let unpack = || self.unpacker.step(&mounts[2], &mounts[0]);
+        let unpacking = mounts.get(2).map(|mount| self.with_faults(mount, self.repeat(end, unpack)));
+        let on_mounts = mounts.iter().zip(&self.journals).map(|(mount, it)| self.run_on(mount, it, end));
+        programs.into_iter().chain(on_mounts).chain(unpacking).collect::<FuturesUnordered<_>>().count().await;
     }
 
-    /// Runs the programs of a mount and its faults. The programs die with the mount.
-    async fn run_on(&self, mount: &Mount, journal: &Journal<'a>, end: Instant) {
+    /// Runs the programs of an ordinary mount.
+    fn run_on<'b>(&'b self, mount: &'b Mount, journal: &'b Journal<'a>, end: Instant) -> LocalBoxFuture<'b, ()> {
         let programs = FuturesUnordered::from_iter([
             self.watchers.watch(end, mount).boxed_local(),
-            self.repeat(end, || journal.step(mount, &self.clients[1])),
-            self.repeat(end, || self.appends.append_through(mount)),
+            self.repeat(end, move || journal.step(mount, &self.clients[1])),
+            self.repeat(end, move || self.appends.append_through(mount)),
         ]);
-        let work = join(programs.count(), faults::disturb_mount(self.cluster, mount));
-        select(pin!(work), pin!(faults::kill_mount(self.cluster, mount))).await;
+        self.with_faults(mount, programs.count().map(drop).boxed_local())
+    }
+
+    /// Runs programs beside the faults of their mount. They die with it.
+    fn with_faults<'b>(&'b self, mount: &'b Mount, programs: LocalBoxFuture<'b, ()>) -> LocalBoxFuture<'b, ()> {
+        let run = async move {
+            let work = join(programs, faults::disturb_mount(self.cluster, mount));
+            select(pin!(work), pin!(faults::kill_mount(self.cluster, mount))).await;
+        };
+        run.boxed_local()
     }
 
     /// Repeats an operation in bursts. The bursts of all programs begin together, so that their operations overlap.
