@@ -45,8 +45,10 @@ impl Fs {
     pub(super) async fn prepare_to_queue(self: &Arc<Self>, caller: Caller, near: &Attr) -> Result<(), Errno> {
         wait_for(self.with(|state| state.ask_for_permit())).await;
         let (project, object) = (near.project, object_of(near));
-        let ask = || self.with(|state| state.writeback.permit.ask_for_quota(project, self.host.now()));
-        if let Some((question, is_needed)) = self.backend.has_quotas().then(ask).flatten() {
+        let now = self.host.now();
+        let asked = self
+            .with(|state| state.may_have_quota(project).then(|| state.writeback.permit.ask_for_quota(project, now))?);
+        if let Some((question, is_needed)) = asked {
             let fs = self.clone();
             let query = async move {
                 let reply = fs.call(if is_needed { caller } else { caller.unattended() }, quota::query(object)).await;

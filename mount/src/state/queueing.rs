@@ -73,9 +73,14 @@ pub struct Removal {
 }
 
 impl State {
+    /// Whether a project can be below a quota. The map mentions a volume's first quota only after some seconds.
+    pub fn may_have_quota(&self, project: u32) -> bool {
+        project != 0 || self.backend.has_quotas()
+    }
+
     /// Whether a change in a project may be queued now.
     fn admits(&mut self, growth: Usage, project: u32) -> bool {
-        let (now, project) = (self.now(), self.backend.has_quotas().then_some(project));
+        let (now, project) = (self.now(), self.may_have_quota(project).then_some(project));
         self.valid_permit().is_some() && self.writeback.permit.has_room(growth, project, now)
     }
 

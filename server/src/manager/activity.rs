@@ -141,7 +141,7 @@ pub(super) fn drain_mounts(manager: &Manager, name: &str) -> anyhow::Result<Opti
     ask_to_drain(manager, name, true, 2 * SYNC_WAITS)
 }
 
-/// Lets the mounts deliver their queued changes before a snapshot or a stop, which goes ahead whatever becomes of them.
+/// Lets the mounts deliver their queued changes before a command that goes ahead whatever becomes of them.
 pub(super) fn await_mounts(manager: &Manager, name: &str) {
     let late = ask_to_drain(manager, name, false, REPORT_TIMEOUT).unwrap_or_default();
     late.into_iter().flatten().for_each(|line| tracing::warn!(volume = name, "{line}"));

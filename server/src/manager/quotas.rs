@@ -81,6 +81,8 @@ pub(super) fn change(manager: &Manager, id: CommandId, name: &str, order: &Quota
                 path.len() <= PATH_MAX_BYTES,
                 "the path of a quota can have {PATH_MAX_BYTES} bytes: use a shorter one"
             );
+            // The directory may be queued, and what is queued below it was checked against the old limits.
+            super::activity::await_mounts(manager, name);
             let (dir, parent) = find_directory(manager, &volume, path)?;
             if manager.state()?.cluster_version >= CLUSTER_VERSION_0_4
                 && volume.quotas.has_room_for(dir.gfid)
