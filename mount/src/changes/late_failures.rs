@@ -6,13 +6,14 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making};
 use brickfs_common::ids::Gfid;
 use brickfs_common::writeback::Failures;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A call that reports a failure of its object, or of anything below it, once.
 #[derive(Clone, Copy)]
 pub enum Reporter {
     Fsync,
-    /// A rename or a link, which would put an incomplete file or tree in the place of a good one.
+    /// A rename or a link, which would put an incomplete file or tree in the place of a good one. After a lost write it
+    /// fails until the file is emptied, because users repeat a command that has failed for lack of space.
     NewName,
 }
 
@@ -21,6 +22,8 @@ pub enum Reporter {
 pub struct LateFailures {
     /// By object, the error that each `Reporter` has yet to return.
     unreported: BTreeMap<Gfid, [Option<Errno>; 2]>,
+    /// The files that lack a write.
+    incomplete: BTreeSet<Gfid>,
     summary: Failures,
     first_error: Option<Errno>,
 }
@@ -47,6 +50,7 @@ impl LateFailures {
             (self.summary, self.first_error) = (Failures::new(0, &text), Some(errno));
         }
         self.summary.count += 1;
+        self.incomplete.extend(matches!(entry.fop, Fop::Write { .. }).then_some(entry.object.gfid));
         for gfid in entry.place.directories.iter().chain(&entry.damaged()) {
             let errors = self.unreported.entry(*gfid).or_default();
             errors.iter_mut().for_each(|error| _ = error.get_or_insert(errno));
@@ -55,7 +59,18 @@ impl LateFailures {
 
     /// The error that a call has to return.
     pub fn take(&mut self, gfid: Gfid, reporter: Reporter) -> Result<(), Errno> {
-        self.unreported.get_mut(&gfid).and_then(|errors| errors[reporter as usize].take()).map_or(Ok(()), Err)
+        let Some(error) = self.unreported.get_mut(&gfid).map(|errors| &mut errors[reporter as usize]) else {
+            return Ok(());
+        };
+        let is_lasting = matches!(reporter, Reporter::NewName) && self.incomplete.contains(&gfid);
+        if is_lasting { *error } else { error.take() }.map_or(Ok(()), Err)
+    }
+
+    /// A file is being emptied, so it no longer lacks anything.
+    pub fn emptied(&mut self, file: Gfid) {
+        if self.incomplete.remove(&file) {
+            self.take(file, Reporter::NewName).ok();
+        }
     }
 
     pub fn summary(&self) -> &Failures {

@@ -430,7 +430,12 @@ impl<W> Changes<W> {
         &self.late_failures
     }
 
-    /// Fails a call once if a change from the backlog has failed that concerns its object, or anything below it.
+    /// See `LateFailures::emptied`.
+    pub fn emptied(&mut self, file: Gfid) {
+        self.late_failures.emptied(file);
+    }
+
+    /// Fails a call if a change from the backlog has failed that concerns its object, or anything below it.
     pub fn take_late_failure(&mut self, gfid: Gfid, reporter: Reporter) -> Result<(), Errno> {
         self.late_failures.take(gfid, reporter)
     }

@@ -131,6 +131,11 @@ impl State {
 
     /// Gives up the predictions that a request may falsify which does not go through the backlog.
     pub(super) fn bypass_backlog(&mut self, fop: &Fop) {
+        if let Fop::Open { object, truncate: true, .. } | Fop::SetAttr { object, set: SetAttr { size: Some(0), .. } } =
+            fop
+        {
+            self.changes.emptied(object.gfid);
+        }
         if !self.writeback.private.is_empty() {
             for file in self.writeback.private.altered_by(fop) {
                 self.make_ordinary(file);

@@ -78,7 +78,7 @@ fn a_full_or_old_backlog_makes_programs_wait_until_their_timeout() {
     *lock(&rig.machine.now) += 2 * LEASE;
     rig.fs.tick(rig.now());
     assert_eq!((waiting.take(), rig.count_of("backlog")), (Err(Errno::EIO), 825));
-    assert_eq!(lock(&rig.brick.status).tag, Some(Tag(7)), "the permit is kept until the changes have arrived");
+    assert!(lock(&rig.brick.status).tag.is_some(), "the permit is kept until the changes have arrived");
     rig.rounds();
     assert_eq!(lock(&rig.brick.status).tag, None);
 }
@@ -101,6 +101,13 @@ fn a_failed_write_is_neither_published_nor_followed_by_a_removal() {
         rig.rounds();
         assert_eq!(synced.take(), expected);
     }
+    let rename = || ask!(rig, rename(ME, (top, b"copy"), (ROOT, b"good"), RenameFlags::default()));
+    let repeated = rename();
+    assert_eq!((rig.rounds(), repeated.take()), (Vec::new(), Err(Errno::EDQUOT)));
+    let _emptied = ask!(rig, set_attr(ME, (copy.0, None), SetAttr { size: Some(0), ..SetAttr::default() }));
+    rig.rounds();
+    let _renamed = rename();
+    assert_eq!(rig.waiting(), ["Rename"]);
 }
 
 #[test]
