@@ -19,7 +19,8 @@ nextest() {
 }
 
 if [ "$area" = unit ]; then
-  targets=(--lib --bins)
+  # --lib would also build the server's unit tests for the simulator's copy, which lacks their dependencies.
+  targets=(--lib --bins --exclude brickfs-sim-server)
 elif [ -n "$area" ]; then
   if [ ! -f "tests/tests/$area/main.rs" ]; then
     echo "there is no test area '$area': choose one of $(ls tests/tests | tr '\n' ' ')unit" >&2
