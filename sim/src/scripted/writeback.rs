@@ -5,6 +5,7 @@ use crate::manager;
 use crate::mount::{Mount, Options};
 use crate::script::*;
 use brickfs_client::mistakes::Mistake;
+use brickfs_client::volume::Caller;
 use brickfs_common::fop::Making;
 use brickfs_common::quota::Limits;
 use std::time::Duration;
@@ -149,13 +150,16 @@ fn near_a_quota_the_create_itself_fails() {
         stage.command(manager::quota(manager::set_quota(1, &attr, limits)));
         stage.rest();
         let (directory, mut queued) = (private_directory(stage, &mount, (limited, "new")), 0);
+        // The oracle lists one page of each directory.
+        let parts = ["a", "b", "c"].map(|name| private_directory(stage, &mount, (directory, name)));
         let refused = (0..2_200).find_map(|number| {
-            let made = stage.block_on(mount.make(create((directory, &format!("file{number}")))));
+            let made = stage.block_on(mount.make(create((parts[number % 3], &format!("file{number}")))));
             queued += usize::from(mount.has_backlog());
             made.err()
         });
         assert_eq!((refused, mount.fs.late_failures().count), (Some(Errno::EDQUOT), 0));
         assert!((1..=52).contains(&queued), "{queued} creates were queued");
+        stage.find((directory, "a")).unwrap();
     });
 }
 
@@ -182,6 +186,7 @@ fn a_symbolic_link_is_removed_by_the_next_primary() {
         stage.block_on(mount.stat(ROOT)).unwrap();
         let held = hold_changes(stage, &mount);
         stage.block_on(mount.change(unlink((ROOT, "link")))).unwrap();
+        stage.until_caught(held);
         stage.kill(0);
         stage.discard(held);
         assert_eq!((stage.block_on(mount.fsync_dir(ROOT)), stage.find((ROOT, "link"))), (Ok(()), Err(Errno::ENOENT)));
@@ -191,17 +196,20 @@ fn a_symbolic_link_is_removed_by_the_next_primary() {
 #[test]
 fn a_mounts_own_write_does_not_fail_its_removal() {
     play(volume(1, 3), |stage| {
-        let (mount, file) = (mount(stage), stage.create((ROOT, "file")));
-        stage.run(write(file, 0, b"old"));
-        stage.sleep(3_000);
+        let mount = mount(stage);
+        private_directory(stage, &mount, (ROOT, "permit"));
         let synced = stage.block_on(async {
-            mount.stat(ROOT).await.and(mount.look_up((ROOT, "file")).await)?;
-            let open = mount.open(file, libc::O_WRONLY).await?;
+            let (_, open) = mount.create((ROOT, "file")).await?;
+            mount.stat(ROOT).await?;
+            // The first write to a new file is held back, so the cache has not heard of it.
             mount.write(open, 0, b"new").await?;
-            mount.change(unlink((ROOT, "file"))).await?;
+            // The kernel has the entry, so no lookup waits for the write.
+            mount.request("unlink", async |fs| fs.unlink(Caller::default(), (1, b"file")).await).await?;
             mount.close(open).await.and(mount.fsync_dir(ROOT).await)
         });
         assert_eq!((synced, stage.find((ROOT, "file"))), (Ok(()), Err(Errno::ENOENT)));
+        // The mount releases the file and returns its permit.
+        stage.sleep(11_000);
     });
 }
 
@@ -211,12 +219,11 @@ fn a_predicted_ctime_is_kept_unless_the_change_is_minutes_late() {
         play(volume(1, 1), |stage| {
             let mount = mount(stage);
             let (directory, held) = (private_directory(stage, &mount, (ROOT, "new")), hold_changes(stage, &mount));
-            let file = write_file(stage, &mount, (directory, "file"), b"data").unwrap();
+            write_file(stage, &mount, (directory, "file"), b"data").unwrap();
             stage.sleep(delay_ms);
             let released = stage.run(create((ROOT, "clock"))).attr.unwrap().ctime;
             stage.release(held);
-            stage.block_on(mount.fsync_dir(directory)).unwrap();
-            assert_eq!(stage.run(Fop::GetAttr { object: file }).attr.unwrap().ctime < released, is_kept);
+            assert_eq!(stage.stat((directory, "file")).unwrap().ctime < released, is_kept);
         });
     }
 }

@@ -131,7 +131,7 @@ fn umount_waits_for_queued_changes_and_for_nothing_else() {
              (sleep 1; kill -CONT {brickd}) & umount -c $PWD/point && cat {brick}/new/sub/file"
         );
         let ordinary = format!(
-            "brickfs -f --socket {socket} point & until mountpoint -q point; do sleep 0.1; done
+            "true; brickfs -f --socket {socket} point & until mountpoint -q point; do sleep 0.1; done
              kill -STOP $! && timeout 10 umount -c $PWD/point; echo $?; kill -CONT $!"
         );
         for (line, expected) in [(queued, "text"), (ordinary, "0")] {

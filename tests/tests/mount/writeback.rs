@@ -179,8 +179,9 @@ fn a_late_failure_is_reported_everywhere_and_makes_the_mount_synchronous() {
     case(LOOP_MOUNT, |case| {
         let (mut copies, disk, mount) = on_small_disk(case, Kind::Xfs)?;
         let (directory, path) = new_directory(&mount, "new")?;
-        copies.nodes.kill(1)?;
+        copies.nodes.pause(1)?;
         fs::write(path.join("lost"), "text")?;
+        copies.nodes.kill(1)?;
         let filler = disk.fill()?;
         copies.nodes.start(1)?;
         let line = copies.nodes.brickctl(1, &["volume", "sync", VOLUME])?.refused(1)?;
@@ -218,6 +219,17 @@ fn near_a_full_disk_tar_gets_the_error() {
     case(&[LOOP_MOUNT, BTRFS].concat(), |case| {
         let (_copies, _disk, mount) = on_small_disk(case, Kind::Btrfs)?;
         tar_fails_with(case, mount, "320", "No space left on device")
+    });
+}
+
+#[test]
+fn a_new_quota_on_a_private_directory_applies_at_once() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let mount = cluster.second_mount("queueing", WRITEBACK)?;
+        fs::create_dir_all(mount.path().join("limited/tree"))?;
+        cluster.brickctl(&["volume", "quota", cluster::VOLUME, "set", "/limited/tree", "--bytes", "1MiB"])?.ok()?;
+        tar_fails_with(case, mount, "8", "Disk quota exceeded")
     });
 }
 
