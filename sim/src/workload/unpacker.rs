@@ -266,7 +266,8 @@ impl<'a> Unpacker<'a> {
                     return Ok(());
                 }
             }
-            (1, _) => mount.syncfs().await?,
+            // It would also report the failure in an earlier tree.
+            (1, _) if before == 0 => mount.syncfs().await?,
             _ => mount.fsync_dir(tree[0].object).await?,
         }
         if mount.fs.late_failures().count == before {
