@@ -91,8 +91,9 @@ fn one_brick(case: &Case, brickd_args: &[&str]) -> anyhow::Result<Site> {
 fn restart(site: &mut Site) -> anyhow::Result<()> {
     site.nodes.kill(1)?;
     site.nodes.start(1)?;
+    // `volume sync` would wait until the clients have reconnected or lost their leases.
     eventually_ok("the volume is served", WITHIN, || {
-        site.nodes.brickctl(1, &["volume", "sync", VOLUME])?.ok().map(drop)
+        site.nodes.brickctl(1, &["volume", "status", VOLUME, "--check"])?.ok().map(drop)
     })
 }
 
