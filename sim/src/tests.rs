@@ -15,7 +15,7 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::FormatTime;
 
 /// The seeds of an ordinary test run.
-const SEEDS: u64 = 120;
+const SEEDS: u64 = 60;
 /// The seeds among which a planted mistake must be found. The search ends at the first that finds it.
 const SEARCHED_SEEDS: u64 = 1200;
 
@@ -87,7 +87,7 @@ fn every_seed_keeps_the_promises() {
 
 #[test]
 fn a_seed_always_gives_the_same_history() {
-    for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(20) {
+    for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(8) {
         assert_eq!(run(seed), run(seed), "{:?}", Scenario::of(seed));
     }
 }

@@ -73,6 +73,6 @@ fn no_file_is_missing_doubled_or_wrong_on_a_distribute_volume() {
 }
 
 #[test]
-fn no_file_is_missing_doubled_or_wrong_on_a_distributed_striped_replicate_volume() {
+fn soak_no_file_is_missing_doubled_or_wrong_on_a_distributed_striped_replicate_volume() {
     case(MOUNT, |case| census(case, 2, 2));
 }
