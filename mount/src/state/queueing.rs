@@ -17,6 +17,7 @@ use brickfs_common::name::Name;
 use brickfs_common::quota::Usage;
 use brickfs_common::writeback::{Queued, complete_gfid};
 use bytes::Bytes;
+use std::time::Duration;
 
 /// A larger file is written like any other, with many writes in flight, and its close waits for them.
 const FILE_BYTES_MAX: u64 = 4 << 20;
@@ -59,9 +60,15 @@ fn inherit(
     }
 }
 
+/// The time of an object's next change. The mount's estimate can lag behind a time that a server has given the object.
+fn next_time(attr: &Attr, estimate: Timestamp) -> Timestamp {
+    estimate.max(attr.ctime.after(Duration::from_nanos(1)))
+}
+
 /// A directory's attributes after a change of its entries.
-fn touch(directory: &mut Attr, time: Timestamp, subdirs: i32) {
-    (directory.mtime, directory.ctime) = (time, directory.ctime.max(time));
+fn touch(directory: &mut Attr, estimate: Timestamp, subdirs: i32) {
+    let time = next_time(directory, estimate);
+    (directory.mtime, directory.ctime) = (time, time);
     directory.nlink = directory.nlink.saturating_add_signed(subdirs);
 }
 
@@ -165,7 +172,7 @@ impl State {
         {
             return None;
         }
-        let time = self.writeback.permit.stamp(self.host.now());
+        let time = next_time(&attr, self.writeback.permit.stamp(self.host.now()));
         let Private { attr, name, .. } = self.writeback.private.get_mut(object.gfid)?;
         (attr.size, attr.mtime, attr.ctime) = (attr.size.max(end), time, time);
         attr.blocks = attr.size.next_multiple_of(4096) / 512;
@@ -194,11 +201,10 @@ impl State {
         if !(is_plain && self.admits(Usage::NONE, before.project)) {
             return None;
         }
-        let time = self.writeback.permit.stamp(self.host.now());
+        let time = next_time(&before, self.writeback.permit.stamp(self.host.now()));
         let fixed = |it: Option<SetTime>| it.map(|it| if it == SetTime::Now { SetTime::At(time) } else { it });
         let set = SetAttr { atime: fixed(set.atime), mtime: fixed(set.mtime), ..set };
-        let attr =
-            Attr { ctime: time.max(before.ctime), perm: set.perm.unwrap_or(before.perm), ..set.applied_to(&before) };
+        let attr = Attr { ctime: time, perm: set.perm.unwrap_or(before.perm), ..set.applied_to(&before) };
         self.writeback.private.get_mut(before.gfid)?.attr = attr;
         self.queue_private_attributes(caller, before.gfid, set);
         self.tables.expire_attributes(ino);

@@ -67,7 +67,7 @@ fn files_go_out_together_and_the_changes_of_each_in_order() {
 #[test]
 fn a_full_or_old_backlog_makes_programs_wait_until_their_timeout() {
     let (rig, top) = private();
-    (0..1024).for_each(|number| drop(rig.start_mkdir(top, &number.to_string()).take().unwrap()));
+    (0..1024).for_each(|number| assert!(rig.start_mkdir(top, &number.to_string()).take().is_ok()));
     let waiting = rig.start_mkdir(top, "more");
     assert!(!waiting.is_there());
     (0..200).for_each(|_| drop(rig.answer(done())));
@@ -129,4 +129,16 @@ fn a_change_that_was_sent_by_an_old_map_is_sent_once_more() {
     let answered = [done(), refused(Errno::ESTALE), refused(Errno::ESTALE)].map(|reply| rig.answer(reply));
     assert!(matches!(answered, [Fop::Make { .. }, Fop::Rmdir { .. }, Fop::Rmdir { .. }]));
     assert_eq!((rig.count_of("backlog"), rig.fs.late_failures().count), (0, 0));
+}
+
+#[test]
+fn a_predicted_time_is_later_than_one_that_a_server_has_given() {
+    let ((rig, top), given) = (private(), Timestamp { sec: 201, nsec: 0 });
+    let changed = ask!(rig, set_attr(ME, (top, None), SetAttr { perm: Some(0o700), ..SetAttr::default() }));
+    let gfid = lock(&rig.brick.queued)[0].gfid;
+    rig.answer(with(Attr { gfid, mtime: given, ctime: given, ..attr(1, Kind::Directory, 0) }));
+    changed.take().unwrap();
+    rig.start_mkdir(top, "sub").take().unwrap();
+    let Attr { mtime, ctime, .. } = ask!(rig, get_attr(ME, top)).take().unwrap().attr;
+    assert!(mtime > given && ctime > given, "{mtime:?}, {ctime:?}");
 }
