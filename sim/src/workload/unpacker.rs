@@ -1,7 +1,7 @@
 //! A program that builds and removes trees through a mount with `-o writeback`, while a plain client and an ordinary mount
 //! look into them and compete for their names.
 //!
-//! - The mount sees its own changes, and so does whoever enters a new directory.
+//! - The mount sees its own changes, and so does any client that enters a new directory.
 //! - A sync covers the queued changes, and fails if one has failed.
 //! - An exclusive create has one winner, and a late removal spares what another client has written.
 //! - No queued change fails without a cause.
