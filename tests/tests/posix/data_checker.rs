@@ -44,7 +44,7 @@ fn the_checker_passes_on_local_file_systems() {
 }
 
 #[test]
-fn one_mount() {
+fn soak_one_mount() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         check(case, &[cluster.mount().to_owned()], HandOver::CloseAndOpen, Traits::default(), 20_000)

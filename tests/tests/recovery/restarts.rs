@@ -100,7 +100,7 @@ fn the_times_of_directories_outlive_restarts_and_a_look_through() {
 }
 
 #[test]
-fn one_file_renamed_for_ever_fills_no_log() {
+fn soak_one_file_renamed_for_ever_fills_no_log() {
     case(MOUNT, |case| {
         // The other bricks only take part in its renames, none of which is their own. Long names fill a log with fewer;
         // each brick takes part in two of seven renames at least, with names of either length.
