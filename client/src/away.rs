@@ -5,6 +5,8 @@
 //! first: another one may have done it already, and a client may have few certificates.
 //!
 //! When a handshake announces a new CA, the client renews under that CA, stores the bundle and then confirms the switch.
+//!
+//! A shared bundle is never renewed or written. The operator replaces its file, and this module adopts the new one.
 
 use crate::security::authority::AuthorityCertificate;
 use crate::security::bundle::Bundle;
@@ -15,6 +17,7 @@ use crate::security::role::Serial;
 use crate::security::tls::{ClientTls, Credentials};
 use crate::types::ConnectError;
 use anyhow::{Context as _, bail};
+use brickfs_common::cluster::fleet_rights::FleetRights;
 use brickfs_proto::v1::RenewRequest;
 use brickfs_proto::v1::cluster_client::ClusterClient;
 use rustix::fs::{FlockOperation, flock};
@@ -124,7 +127,7 @@ fn majority<T: PartialEq>(answers: &[Option<T>]) -> Option<&T> {
 }
 
 fn is_due(identity: &Identity) -> bool {
-    identity.wants_renewal(SystemTime::now())
+    !FleetRights::of(identity.who().id).shared && identity.wants_renewal(SystemTime::now())
 }
 
 fn keep_renewed(keys: &Weak<Keys>, addresses: &[String], ended: &mpsc::Receiver<()>) {
@@ -223,11 +226,14 @@ impl Keys {
         let _lock = self.lock(FlockOperation::LockExclusive)?;
         let mut bundle = self.read_own()?;
         if *bundle.authority() != ca {
+            if bundle.rights().shared {
+                bail!("the CA is being replaced: replace this shared bundle with one from 'brickctl client reissue'");
+            }
             let answers = self.announcements(&all_addresses(addresses, &bundle))?;
             let ca = majority(&answers).context("most reachable nodes do not announce the new CA")?.clone();
             self.credentials.set_announced(Some(ca.clone()));
             crate::security::files::check_writable(&self.file)?;
-            bundle = self.request(addresses, &bundle, &ca)?;
+            bundle = self.request(addresses, &bundle, &NewKey::make()?, &ca)?;
             self.store(&bundle)?;
             tracing::info!(file = %self.file.display(), "this client has switched to the new CA");
         }
@@ -237,11 +243,17 @@ impl Keys {
         Ok(())
     }
 
-    /// Gets a certificate of this CA for a new key.
-    fn request(&self, addresses: &[String], bundle: &Bundle, ca: &AuthorityCertificate) -> anyhow::Result<Bundle> {
-        let (key, authority) = (NewKey::make()?, ca.hash().to_vec().into());
+    /// Gets a certificate of this CA.
+    fn request(
+        &self,
+        addresses: &[String],
+        bundle: &Bundle,
+        key: &NewKey,
+        ca: &AuthorityCertificate,
+    ) -> anyhow::Result<Bundle> {
+        let authority = ca.hash().to_vec().into();
         let request = RenewRequest { request: key.request().to_owned(), authority, ..RenewRequest::default() };
-        bundle.renewed_by(&key, &self.ask(addresses, bundle, &request)?, ca)
+        bundle.renewed_by(key, &self.ask(addresses, bundle, &request)?, ca)
     }
 
     fn renew_if(&self, addresses: &[String], is_due: fn(&Identity) -> bool) -> anyhow::Result<()> {
@@ -255,7 +267,9 @@ impl Keys {
         if !is_due(&self.credentials.identity()) {
             return Ok(());
         }
-        let renewed = self.request(addresses, &bundle, bundle.authority())?;
+        // Copies of the bundle on other hosts may have taken all of the client's certificates. Keeping the key takes none.
+        let request = |key: NewKey| self.request(addresses, &bundle, &key, bundle.authority());
+        let renewed = request(NewKey::make()?).or_else(|_| request(bundle.same_key()?))?;
         let identity = identity_of(&renewed)?;
         // Used also where it cannot be kept: it is one of the few that this client may have.
         self.credentials.replace_identity(identity);

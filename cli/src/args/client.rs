@@ -23,6 +23,12 @@ pub enum ClientCommand {
         /// Map the client's root user to nobody (65534)
         #[arg(long)]
         squash_root: bool,
+        /// Make a bundle for many hosts, which lasts as long as the CA and is never renewed
+        #[arg(long, conflicts_with_all = ["admin", "metrics"])]
+        shared: bool,
+        /// Also allow managing the volume's quotas and snapshots with 'brickctl --host'
+        #[arg(long, requires = "volume", conflicts_with_all = ["subdir", "squash_root", "admin", "metrics"])]
+        manage: bool,
         /// Allow remote administration with 'brickctl --host' instead of mounting
         #[arg(long, conflicts_with_all = ["volume", "ro", "subdir", "squash_root"])]
         admin: bool,

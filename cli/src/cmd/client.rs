@@ -31,7 +31,22 @@ pub fn run(global: &Global, command: &ClientCommand) -> anyhow::Result<Outcome> 
             add_client(global, name, &AdminCall::ClientReissue { name: name.clone() }, out.as_deref())?;
         }
         ClientCommand::Renew { file } => renew(global, file.as_deref())?,
-        ClientCommand::Add { name, volume, ro, subdir, squash_root, admin, out, metrics: false } => {
+        &ClientCommand::Add { ref name, ref volume, ro, ref subdir, squash_root, shared, manage, ref out, .. }
+            if shared || manage =>
+        {
+            let (volume, subdir) = (volume.clone(), subdir.clone());
+            let add = AdminCall::FleetClientAdd {
+                name: name.clone(),
+                volume,
+                read_only: ro,
+                subdir,
+                squash_root,
+                shared,
+                manage,
+            };
+            add_client(global, name, &add, out.as_deref())?;
+        }
+        ClientCommand::Add { name, volume, ro, subdir, squash_root, admin, out, .. } => {
             let add = AdminCall::ClientAdd {
                 name: name.clone(),
                 is_admin: *admin,
@@ -91,6 +106,9 @@ fn validity(add: &AdminCall, bundle: &BundleText, install: &str) -> String {
             "is valid until {until}.\nNext, give the bundle to the scraper as its certificate and key file, and run \
              there daily:\n  brickctl client renew FILE"
         ),
+        _ if Bundle::parse(&bundle.bundle.0).is_ok_and(|bundle| bundle.rights().shared) => {
+            format!("is valid until {until}, or until the CA is replaced, on any number of hosts.{install}")
+        }
         _ => format!("is valid until {until} and renews automatically.{install}"),
     }
 }
@@ -175,10 +193,11 @@ fn install(global: &Global, from: &Path, config: &Path) -> anyhow::Result<()> {
     }
     let volume = bundle.volume.as_deref().unwrap_or("VOLUME");
     let host = bundle.addresses.first().map_or("HOST", String::as_str);
+    let advice = if bundle.rights().shared { "" } else { " Delete all other copies." };
     print_done(
         global,
         &format!(
-            "Installed as {} (from {}). Delete all other copies. Next:\n  mount -t brickfs {host}:/{volume} DIRECTORY",
+            "Installed as {} (from {}).{advice} Next:\n  mount -t brickfs {host}:/{volume} DIRECTORY",
             file.display(),
             from.display()
         ),
@@ -232,7 +251,8 @@ fn rights(client: &ClientInfo) -> String {
         return "metrics only".to_owned();
     }
     let rights = if client.read_only { "read" } else { "read, write" };
-    if client.squash_root { format!("{rights}, root squashed") } else { rights.to_owned() }
+    let more = [(client.squash_root, ", root squashed"), (client.manage, ", manage"), (client.shared, ", shared")];
+    rights.to_owned() + &more.map(|(is_set, text)| if is_set { text } else { "" }).concat()
 }
 
 #[cfg(test)]
@@ -263,6 +283,8 @@ mod tests {
             read_only: true,
             subdir: Some("/home".to_owned()),
             squash_root: true,
+            shared: false,
+            manage: false,
             added_ms: 1_000,
             certificate_ends_ms: None,
         };

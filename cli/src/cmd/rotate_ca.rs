@@ -48,8 +48,11 @@ fn describe(report: &CaReport) -> String {
     lines.extend(report.pending_clients.iter().map(|client| {
         let name = &client.name;
         match (client.needs, report.rotating) {
+            (Need::Reissue, true) if !report.pending_nodes.is_empty() => {
+                format!("Client '{name}' needs a new bundle: run 'brickctl client reissue {name}' once the nodes are ready.")
+            }
             (Need::Reissue, _) => format!("Client '{name}' needs a new bundle: run 'brickctl client reissue {name}'."),
-(Need::Remount, _) => format!("Client '{name}' has a mount on the old CA: remount with 0.3.0 or later."),
+(Need::Remount, _) => format!("Client '{name}' has a mount on the old CA: give it the new bundle, or remount with 0.3.0 or later."),
             (Need::Renew, true) => {
                 format!("Client '{name}' has not switched: mount with 0.3.0 or later, or run 'brickctl client renew' there.")
             }

@@ -244,6 +244,16 @@ pub enum AdminCall {
     ScraperAdd {
         name: String,
     },
+    /// Like `ClientAdd`, with the rights of `fleet_rights`.
+    FleetClientAdd {
+        name: String,
+        volume: Option<String>,
+        read_only: bool,
+        subdir: Option<String>,
+        squash_root: bool,
+        shared: bool,
+        manage: bool,
+    },
     /// Makes another bundle for an existing client.
     ClientReissue {
         name: String,
@@ -287,7 +297,7 @@ impl AdminCall {
             AdminCall::InspectHosts {} => false,
             AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => false,
             AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::ScraperAdd { .. } => true,
-            AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => true,
+            AdminCall::ClientAdd { .. } | AdminCall::FleetClientAdd { .. } | AdminCall::ClientRemove { .. } => true,
             // Its id tells a repetition from a restore on a node that has volumes.
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => true,
             AdminCall::VolumeCreate { .. } | AdminCall::VolumeStart { .. } | AdminCall::VolumeStop { .. } => true,
@@ -412,6 +422,12 @@ pub struct ClientInfo {
     pub subdir: Option<String>,
     /// Whether its root is nobody on the volume.
     pub squash_root: bool,
+    /// Whether its bundle is for many hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shared: bool,
+    /// Whether it may manage its volume's quotas and snapshots.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub manage: bool,
     /// Since when it is let in, in milliseconds since 1970; 0 where nobody knows.
     pub added_ms: u64,
     /// When its newest certificate ends, in milliseconds since 1970; none without one.

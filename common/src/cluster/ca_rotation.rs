@@ -7,7 +7,8 @@
 //! ```
 //! The old CA stays in use until `Finish`, but only for the keys that the state lists.
 
-use crate::cluster::state::{CLIENT_CERTIFICATES_MAX, Certificate, ClientState, ClusterState, NodeState};
+use crate::cluster::fleet_rights::FleetRights;
+use crate::cluster::state::{Certificate, ClientState, ClusterState, NodeState};
 use crate::ids::{CertSerial, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +77,9 @@ pub enum CaRefusal {
         "these clients would lose access: {0}; see 'brickctl cluster rotate-ca status', or give --force to continue"
     )]
     ClientsPending(String),
-    #[error("this client has too many certificates of the new CA: replace its bundle with 'brickctl client reissue'")]
+    #[error(
+        "this client has too many certificates of the new CA: replace its bundle with 'brickctl client reissue', or with one from 'brickctl client add --shared' if several hosts use it"
+    )]
     TooManyCertificates,
 }
 
@@ -104,7 +107,8 @@ impl CaState {
     pub(super) fn note_renewal(&mut self, client: NodeId) {
         let Some(rotation) = &mut self.rotation else { return };
         rotation.ready.remove(&client);
-        if let Some(issued) = rotation.certificates.get_mut(&client).filter(|it| it.len() >= CLIENT_CERTIFICATES_MAX) {
+        let limit = FleetRights::of(client).certificates_max();
+        if let Some(issued) = rotation.certificates.get_mut(&client).filter(|it| it.len() >= limit) {
             issued.remove(0);
         }
     }
@@ -127,7 +131,7 @@ impl Rotation {
     /// Whether a client has as many unexpired certificates of the new CA as it may have.
     pub fn is_at_limit(&self, client: NodeId, now_ms: u64) -> bool {
         let issued = self.certificates.get(&client).into_iter().flatten();
-        issued.filter(|it| it.ends_ms > now_ms).count() >= CLIENT_CERTIFICATES_MAX
+        issued.filter(|it| it.ends_ms > now_ms).count() >= FleetRights::of(client).certificates_max()
     }
 }
 
@@ -147,7 +151,7 @@ pub(super) fn apply(state: &mut ClusterState, step: &CaStep) -> Result<(), CaRef
             let issued = rotation.certificates.entry(*holder).or_default();
             issued.retain(|it| it.ends_ms > *now_ms);
             // A node that repeatedly failed to store its certificate must not block the rotation for good.
-            if issued.len() >= CLIENT_CERTIFICATES_MAX {
+            if issued.len() >= FleetRights::of(*holder).certificates_max() {
                 issued.remove(0);
             }
             issued.push(*certificate);
@@ -233,6 +237,7 @@ pub fn pending_clients(state: &ClusterState) -> Vec<PendingClient> {
         match (&state.ca.rotation, names_key) {
             (Some(rotation), _) if rotation.ready.contains(&client.id) => None,
             (None, Some(true)) => None,
+            (Some(_), _) if FleetRights::of(client.id).shared => Some(Need::Reissue),
             (Some(_), Some(true)) | (None, Some(false)) => Some(Need::Renew),
             (Some(_), Some(false)) | (_, None) => Some(Need::Reissue),
         }

@@ -7,6 +7,7 @@ pub mod ca_rotation;
 pub mod client_paths;
 pub mod command;
 pub mod elastic;
+pub mod fleet_rights;
 pub mod heal_report;
 pub mod host_facts;
 pub mod internal;

@@ -23,6 +23,7 @@ fn remove_version_4(result: &mut AdminResult) {
             (report.schedule.weekly, report.schedule.monthly) = (0, 0);
             report.snapshots.iter_mut().for_each(|row| row.series = row.series.filter(|it| *it <= Period::Daily));
         }
+        AdminResult::Clients(clients) => clients.iter_mut().for_each(|it| (it.shared, it.manage) = (false, false)),
         AdminResult::Status(status) => (status.held_space, status.drained) = Default::default(),
         _ => {}
     }

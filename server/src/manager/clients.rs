@@ -7,19 +7,21 @@
 //! leaves of it is removed again. The key is made here and is nowhere but in the bundle.
 
 use crate::manager::node::{CommandError, Node, now_ms};
-use crate::manager::{CommandId, Manager};
-use crate::security::authority::Grant;
+use crate::manager::{CommandId, Manager, ca_rotation};
+use crate::security::authority::{Authority, AuthorityCertificate, Grant};
 use crate::security::identity::NewKey;
 use crate::security::role::{Holder, Role};
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, BundleText, ClientInfo};
 use brickfs_common::cluster::command::{AddClient, Command, Refusal, RenewClient};
+use brickfs_common::cluster::fleet_rights::FleetRights;
 use brickfs_common::cluster::secret_text::SecretText;
-use brickfs_common::cluster::state::{CLIENT_CERTIFICATES_MAX, ClientState, ClusterState};
+use brickfs_common::cluster::state::{ClientState, ClusterState};
 use brickfs_common::ids::{GrantKey, NodeId};
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::shorten;
 use brickfs_transport::security::bundle::Bundle;
-use brickfs_transport::security::trust::serial_for;
+use brickfs_transport::security::trust::{name_same_key, serial_for};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
@@ -36,7 +38,14 @@ pub(super) fn add_client(manager: &Manager, id: CommandId, call: AdminCall) -> a
 
 async fn register_client(node: &Node, id: CommandId, call: AdminCall) -> anyhow::Result<BundleText> {
     let command = if matches!(call, AdminCall::ScraperAdd { .. }) { Command::AddScraper } else { Command::AddClient };
+    let mut rights = FleetRights::default();
     let (name, is_admin, volume, read_only, subdir, squash_root) = match call {
+        AdminCall::FleetClientAdd { name, volume, read_only, subdir, squash_root, shared, manage } => {
+            let is_whole_volume = volume.is_some() && subdir.is_none() && !squash_root;
+            ensure!(!manage || is_whole_volume, "--manage needs --volume, and excludes --subdir and --squash-root");
+            rights = FleetRights { shared, manage };
+            (name, false, volume, read_only, subdir, squash_root)
+        }
         AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } => {
             (name, is_admin, volume, read_only, subdir, squash_root)
         }
@@ -44,7 +53,7 @@ async fn register_client(node: &Node, id: CommandId, call: AdminCall) -> anyhow:
         _ => bail!("not a client to add"),
     };
     let addresses = addresses_of(&*node.state()?)?;
-    let (client, key) = (NodeId(id), GrantKey(rand::random()));
+    let (client, key) = (rights.id_from(id), GrantKey(rand::random()));
     let (name_of_bundle, volume_of_bundle) = (name.clone(), volume.clone());
     let now_ms = now_ms();
     let add = AddClient { name, id: client, is_admin, volume, read_only, subdir, squash_root, key, now_ms };
@@ -88,11 +97,34 @@ async fn make_bundle(
     addresses: Vec<String>,
 ) -> anyhow::Result<BundleText> {
     let key = NewKey::make()?;
-    let certificate = client_certificate(node, client, key.request()).await?;
-    let authority = node.credentials.identity().authority().clone();
+    // A shared bundle cannot switch to a new CA by itself.
+    let (certificate, authority) = match announced_ca(&*node.state()?).filter(|_| FleetRights::of(client).shared) {
+        Some(next) => {
+            let next = AuthorityCertificate::from_pem(next)?;
+            (ca_rotation::obtain(node, Some(client), key.request(), &next.hash()).await?, next)
+        }
+        None => {
+            let certificate = client_certificate(node, client, key.request()).await?;
+            (certificate, node.credentials.identity().authority().clone())
+        }
+    };
     let bundle = Bundle::new(name, volume, addresses, &certificate, &key.pem(), &authority)?;
     let ends_ms = bundle.who().not_after_s.saturating_mul(1_000);
     Ok(BundleText { bundle: SecretText(bundle.text()?.to_string()), ends_ms })
+}
+
+/// The certificate (PEM) of the new CA, once clients may switch to it.
+fn announced_ca(state: &ClusterState) -> Option<&str> {
+    state.ca.rotation.as_ref().filter(|rotation| rotation.is_announced)?.next.as_deref()
+}
+
+/// How long a client's new certificate lasts, and when it ends, in milliseconds since 1970.
+pub(super) fn term_of(node: &Node, client: NodeId, authority: &Authority, now_ms: u64) -> (Duration, u64) {
+    let life = match FleetRights::of(client).shared {
+        true => Duration::from_secs(authority.certificate().not_after_s().saturating_sub(now_ms / 1_000)),
+        false => node.certificate_life,
+    };
+    (life, now_ms.saturating_add(u64::try_from(life.as_millis()).unwrap_or(u64::MAX)))
 }
 
 /// A further certificate for a client, signed here or by a voter.
@@ -103,21 +135,32 @@ pub async fn client_certificate(node: &Node, client: NodeId, request: &str) -> a
     }
 }
 
-/// Signs a further certificate for a client; only with the authority's key.
+/// Signs a further certificate for a client; only with the authority's key. A key that the client already has keeps its serial
+/// number and takes no further place, so any number of copies of a bundle can renew.
 pub async fn sign_client(node: &Node, client: NodeId, request: &str) -> anyhow::Result<String> {
     let authority = node.authority().context("this node is not a voter: it cannot sign certificates")?;
     let known = hear_of_client(node, client).await?;
     let now = now_ms();
+    let (fresh, (lifetime, ends_ms)) = (serial_for(request)?, term_of(node, client, &authority, now));
+    let unexpired = || known.certificates.iter().filter(|certificate| certificate.ends_ms > now);
+    let can_extend = node.state()?.cluster_version >= CLUSTER_VERSION_0_4;
+    let same_key = unexpired().find(|it| can_extend && name_same_key(it.serial.into(), fresh));
     // Before anything is written down: a client may ask as often as it likes.
-    if known.certificates.iter().filter(|certificate| certificate.ends_ms > now).count() >= CLIENT_CERTIFICATES_MAX {
-        bail!("this client already has {CLIENT_CERTIFICATES_MAX} unexpired certificates, which is the limit");
+    if same_key.is_none() && unexpired().count() >= FleetRights::of(client).certificates_max() {
+        bail!(Refusal::TooManyCertificates);
     }
-    let grant = Grant { holder: holder_of(&known), serial: serial_for(request)?, lifetime: node.certificate_life };
+    let mut grant =
+        Grant { holder: holder_of(&known), serial: same_key.map_or(fresh, |it| it.serial.into()), lifetime };
+    // For the same reason, a recent extension is handed out again instead of being recorded again.
+    let left = same_key.map(|it| Duration::from_millis(it.ends_ms - now));
+    if let Some(left) = left.filter(|left| *left > lifetime.mul_f32(0.9)) {
+        grant.lifetime = left;
+        return authority.sign(request, &grant, SystemTime::UNIX_EPOCH + Duration::from_millis(now));
+    }
     let certificate = authority.sign(request, &grant, SystemTime::now())?;
-    let life_ms = u64::try_from(node.certificate_life.as_millis()).unwrap_or(u64::MAX);
-    let (serial, ends_ms) = (grant.serial.in_state(), now.saturating_add(life_ms));
-    let renew = RenewClient { client, serial, ends_ms, now_ms: now };
-    match node.run(rand::random(), Command::RenewClient(renew)).await?.refusal {
+    let renew = RenewClient { client, serial: grant.serial.in_state(), ends_ms, now_ms: now };
+    let command = if same_key.is_some() { Command::ExtendClient(renew) } else { Command::RenewClient(renew) };
+    match node.run(rand::random(), command).await?.refusal {
         None => Ok(certificate),
         Some(refusal) => bail!("{refusal}"),
     }
@@ -161,6 +204,8 @@ fn info(state: &ClusterState, name: &str, client: &ClientState) -> ClientInfo {
         read_only: client.read_only,
         subdir: client.subdir.clone(),
         squash_root: client.squash_root,
+        shared: FleetRights::of(client.id).shared,
+        manage: FleetRights::of(client.id).manage,
         added_ms: client.added_ms,
         certificate_ends_ms: client.certificates.last().map(|certificate| certificate.ends_ms),
     }

@@ -35,6 +35,7 @@ mod inspection;
 mod join;
 mod locate;
 mod majority;
+mod managing_clients;
 pub mod node;
 mod node_removal;
 pub mod peers;
@@ -168,6 +169,16 @@ impl Manager {
         self.node.state()
     }
 
+    /// Refuses a call that this client with `--manage` may not make.
+    pub fn check_client(&self, client: NodeId, call: &AdminCall) -> anyhow::Result<()> {
+        // In an old state, the volume's name may still belong to a deleted volume.
+        let node = self.node.clone();
+        let is_current = self.block_on(async move { node.read_index().await })?;
+        managing_clients::check(&*self.state()?, client, call)?;
+        anyhow::ensure!(is_current, "this node cannot reach the leader: try again, or ask another node");
+        Ok(())
+    }
+
     /// Runs one call, on a thread that may block. A change that this `id` already made is not made again: the answer
     /// is then how things are now. `caller` is for what the state remembers of who asked.
     pub fn run(&self, id: Option<CommandId>, call: AdminCall, caller: &str) -> anyhow::Result<AdminResult> {
@@ -211,7 +222,9 @@ impl Manager {
                 replicas::remove_replicas(self, id, &ReplicaOrder { name, replica: *replica, bricks })?;
             }
             AdminCall::ClusterRestore { .. } => return restore::restore(self, id, &call),
-            AdminCall::ClientAdd { .. } | AdminCall::ScraperAdd { .. } => return clients::add_client(self, id, call),
+            AdminCall::ClientAdd { .. } | AdminCall::FleetClientAdd { .. } | AdminCall::ScraperAdd { .. } => {
+                return clients::add_client(self, id, call);
+            }
             AdminCall::PeerRemove { node } => {
                 let command = self.command_of(&call)?;
                 let is_unknown = matches!(command, Command::RemoveNode { node, .. } if node == NodeId::default());
@@ -283,7 +296,7 @@ impl Manager {
                 self.block_on(ca_rotation::finish_command(self.node.clone(), force))??
             }
             AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => bail!("not a change"),
-            AdminCall::ClientAdd { .. } | AdminCall::ScraperAdd { .. } => {
+            AdminCall::ClientAdd { .. } | AdminCall::FleetClientAdd { .. } | AdminCall::ScraperAdd { .. } => {
                 bail!("internal error: adding a client is not a single command")
             }
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => bail!("not a change"),
@@ -387,6 +400,7 @@ impl Manager {
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => AdminResult::Done {},
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => AdminResult::Done {},
             AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => AdminResult::Done {},
+            AdminCall::FleetClientAdd { .. } => AdminResult::Done {},
             AdminCall::ClientReissue { name } => AdminResult::Bundle(self.block_on(clients::reissue(node, name))??),
             AdminCall::RotateCaStart { .. } | AdminCall::RotateCaStatus {} | AdminCall::RotateCaFinish { .. } => {
                 AdminResult::Ca(self.block_on(ca_rotation::report(node))??)
@@ -433,7 +447,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeScrub { .. } | AdminCall::VolumeScrubAccept { .. } => true,
         AdminCall::VolumeHealBegin { .. } | AdminCall::VolumeQuota { .. } | AdminCall::Snapshot { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
-        AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } => true,
+        AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::FleetClientAdd { .. } => true,
         AdminCall::VolumeHealJob { .. } => false,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
         AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,

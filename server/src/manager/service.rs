@@ -3,8 +3,10 @@
 
 use crate::manager::admin_versions::downgrade;
 use crate::manager::{CommandId, Manager};
+use crate::security::accept::Remote;
 use crate::security::audit::{Audit, Entry};
 use crate::security::layer::entry_of;
+use crate::security::role::Role;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::heal_report::HealAction;
 use brickfs_common::versions::{ADMIN_VERSIONS, Versions};
@@ -18,17 +20,25 @@ use tonic::{Request, Response, Status};
 const REQUEST_MAX_BYTES: usize = 16 << 20;
 /// Calls at once; each has a thread while it waits. More of them wait for their turn.
 const CALLS_MAX: usize = 32;
+/// The same for all clients with `--manage`, who must not keep an administrator waiting.
+const CLIENT_CALLS_MAX: usize = 16;
 
 /// The service around a manager.
 pub struct AdminService {
     manager: Arc<Manager>,
     audit: Arc<Audit>,
     turns: Semaphore,
+    client_turns: Semaphore,
 }
 
 /// The service, ready for a server.
 pub fn admin_service(manager: Arc<Manager>, audit: Arc<Audit>) -> AdminServer<AdminService> {
-    let service = AdminService { manager, audit, turns: Semaphore::new(CALLS_MAX) };
+    let service = AdminService {
+        manager,
+        audit,
+        turns: Semaphore::new(CALLS_MAX),
+        client_turns: Semaphore::new(CLIENT_CALLS_MAX),
+    };
     AdminServer::new(service).max_decoding_message_size(REQUEST_MAX_BYTES)
 }
 
@@ -36,14 +46,24 @@ pub fn admin_service(manager: Arc<Manager>, audit: Arc<Audit>) -> AdminServer<Ad
 impl Admin for AdminService {
     async fn run(&self, request: Request<AdminRequest>) -> Result<Response<AdminReply>, Status> {
         let entry = entry_of(request.extensions());
+        let identity = request.extensions().get::<Remote>().and_then(|remote| remote.identity);
+        let client = identity.filter(|identity| identity.role == Role::Client).map(|identity| identity.id);
         let (version, id, call) = decode(request.into_inner()).inspect_err(|status| {
             let (what, result) = ("admin call".to_owned(), format!("refused: {}", status.message()));
             self.audit.record_stranger(Entry { what, result, ..entry.clone() });
         })?;
         let (manager, audit, caller) =
             (self.manager.clone(), self.audit.clone(), format!("{} {}", entry.role, entry.who));
-        let _turn = self.turns.acquire().await.map_err(|_| Status::unavailable("brickd is stopping"))?;
-        let run = move || audit.record_change(entry, describe(&call), || manager.run(id, call, caller.trim()));
+        let turns = if client.is_some() { &self.client_turns } else { &self.turns };
+        let _turn = turns.acquire().await.map_err(|_| Status::unavailable("brickd is stopping"))?;
+        let run = move || {
+            if let Some(Err(refusal)) = client.map(|client| manager.check_client(client, &call)) {
+                let what = describe(&call).unwrap_or_else(|| "admin call".to_owned());
+                audit.record_stranger(Entry { what, result: format!("refused: {refusal}"), ..entry });
+                return Err(refusal);
+            }
+            audit.record_change(entry, describe(&call), || manager.run(id, call, caller.trim()))
+        };
         let result = tokio::task::spawn_blocking(run).await;
         let result = result.map_err(|_| Status::internal("the call failed inside brickd; see its log"))?;
         Ok(Response::new(encode(result, version)?))
@@ -97,6 +117,12 @@ fn describe(call: &AdminCall) -> Option<String> {
             let flags = [(is_admin, " --admin"), (read_only, " --ro"), (squash_root, " --squash-root")];
             let [admin, ro, squash] = flags.map(|(is_set, text)| if *is_set { text } else { "" });
             format!("client add {name}{admin}{}{ro}{}{squash}", option("volume", volume), option("subdir", subdir))
+        }
+        AdminCall::FleetClientAdd { name, volume, read_only, subdir, squash_root, shared, manage } => {
+            let flags =
+                [(read_only, " --ro"), (squash_root, " --squash-root"), (shared, " --shared"), (manage, " --manage")];
+            let flags = flags.map(|(is_set, text)| if *is_set { text } else { "" }).concat();
+            format!("client add {name}{}{}{flags}", option("volume", volume), option("subdir", subdir))
         }
         AdminCall::ScraperAdd { name } => format!("client add {name} --metrics"),
         AdminCall::ClientReissue { name } => format!("client reissue {name}"),

@@ -2,7 +2,8 @@
 //! without a row. What a caller may do within a call (a client with its volumes) is the call's own matter.
 
 use crate::security::role::{PeerIdentity, Role};
-use Caller::{Admin, Client, Local, Peer, Scraper, Stranger};
+use Caller::{Admin, Client, Local, Manager, Peer, Scraper, Stranger};
+use brickfs_common::cluster::fleet_rights::FleetRights;
 
 /// Who calls, as the table knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,6 +16,8 @@ pub enum Caller {
     Admin,
     /// A client.
     Client,
+    /// A client with `--manage`. The admin service decides which of its calls may run.
+    Manager,
     /// A client that the cluster state restricts to metrics.
     Scraper,
     /// Somebody over TLS without a certificate. For joining: the call itself asks for a token.
@@ -29,7 +32,7 @@ struct Rule {
 
 /// The table, sorted by path.
 const RULES: &[Rule] = &[
-    Rule { path: "/brickfs.v1.Admin/Run", callers: &[Local, Admin] },
+    Rule { path: "/brickfs.v1.Admin/Run", callers: &[Local, Admin, Manager] },
     Rule { path: "/brickfs.v1.Cluster/Bricks", callers: &[Peer] },
     Rule { path: "/brickfs.v1.Cluster/FetchAuthorityKey", callers: &[Peer] },
     Rule { path: "/brickfs.v1.Cluster/Heal", callers: &[Peer] },
@@ -41,10 +44,10 @@ const RULES: &[Rule] = &[
     Rule { path: "/brickfs.v1.Cluster/Raft", callers: &[Peer] },
     Rule { path: "/brickfs.v1.Cluster/ReadIndex", callers: &[Peer] },
     // A client for itself alone; a node that cannot sign passes it on.
-    Rule { path: "/brickfs.v1.Cluster/Renew", callers: &[Peer, Admin, Client, Scraper] },
+    Rule { path: "/brickfs.v1.Cluster/Renew", callers: &[Peer, Admin, Client, Manager, Scraper] },
     Rule { path: "/brickfs.v1.Cluster/TakeAuthorityKey", callers: &[Peer] },
     // A node mounts with its own certificate, a client by its grant.
-    Rule { path: "/brickfs.v1.Fops/Session", callers: &[Local, Peer, Client] },
+    Rule { path: "/brickfs.v1.Fops/Session", callers: &[Local, Peer, Client, Manager] },
     Rule { path: Line::Members.path(), callers: &[Peer] },
     Rule { path: Line::Sets.path(), callers: &[Peer] },
     // No RPC, and on a port of its own: figures of all volumes, which are not for who may use a part of one.
@@ -131,6 +134,9 @@ fn check_in(rules: &[Rule], path: &str, identity: Option<&PeerIdentity>, via_uni
         // No connection is both; if one were, neither would be believed.
         (Some(uid), _) => return Verdict::Refused(Refusal::User(uid)),
         (None, None) => (Stranger, Refusal::NoCertificate),
+        (None, Some(identity)) if identity.role == Role::Client && FleetRights::of(identity.id).manage => {
+            (Manager, Refusal::Role(identity.role))
+        }
         (None, Some(identity)) => (of_role(identity.role), Refusal::Role(identity.role)),
     };
     look_up(rules, path, caller, refusal)

@@ -9,6 +9,7 @@ use crate::security::rate_limit::Allowance;
 use crate::security::role::PeerIdentity;
 use crate::security::tls::{ClientTls, Credentials, ServerTls, explain};
 use crate::security::trust::Verified;
+use crate::security::turn_away::turn_away;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use std::collections::HashMap;
 use std::io::{self, ErrorKind, IoSlice};
@@ -235,7 +236,15 @@ async fn handshake(door: &Door, socket: TcpStream, address: SocketAddr) -> Resul
     let peer = certificate.map(|certificate| identify(&door.tls.credentials, certificate)).transpose();
     let peer = peer.map_err(|error| explain(&error))?;
     let remote = Remote { identity: peer.map(|peer| peer.who), address };
-    let place = door.places.take(&remote)?;
+    let place = match door.places.take(&remote) {
+        Ok(place) => place,
+        Err(reason) if peer.is_some() && stream.get_ref().1.alpn_protocol() == Some(b"h2") => {
+            // The connection is refused whether or not the client hears why.
+            let _ = timeout(REFUSED_READ_TIMEOUT, turn_away(stream, &reason)).await;
+            return Err(reason);
+        }
+        Err(reason) => return Err(reason),
+    };
     let link = match peer {
         Some(peer) => Link::verified(stream, door.tls.credentials.clone(), peer, was_announcing),
         None => Link::stranger(stream, door.limits.stranger_time),

@@ -183,7 +183,7 @@ async fn one_client_gets_so_many_connections_and_no_more() {
     let tls = ClientTls::member(&client, None).unwrap();
     let (_one, two) = (talk(&listener, tls.clone()).await.unwrap(), talk(&listener, tls.clone()).await.unwrap());
     assert!(talk(&listener, tls.clone()).await.is_err());
-    assert_eq!(listener.refused.recv().await.unwrap(), "there are 2 connections of this client already");
+    assert!(listener.refused.recv().await.unwrap().starts_with("this client has 2 connections"));
     drop(two);
     // The place is free once the server has seen the end.
     while talk(&listener, tls.clone()).await.is_err() {}

@@ -18,6 +18,7 @@ use crate::security::role::{BadIdentity, PeerIdentity, Role};
 use crate::security::token::is_address;
 use crate::security::{files, pem};
 use anyhow::{Context as _, bail};
+use brickfs_common::cluster::fleet_rights::FleetRights;
 use brickfs_common::ids::ClusterId;
 use brickfs_common::volume_spec::{is_node_name, is_volume_name};
 use serde::{Deserialize, Serialize};
@@ -169,6 +170,16 @@ impl Bundle {
     /// Whose it is.
     pub fn who(&self) -> &PeerIdentity {
         &self.who
+    }
+
+    /// Whether it is shared, and whether it may manage its volume.
+    pub fn rights(&self) -> FleetRights {
+        FleetRights::of(self.who.id)
+    }
+
+    /// A request for another certificate of its present key.
+    pub fn same_key(&self) -> anyhow::Result<NewKey> {
+        NewKey::of_pem(&self.key)
     }
 
     /// The authority that it believes.

@@ -3,7 +3,7 @@
 
 use crate::security::accept::{Limits, Remote};
 use crate::security::role::Role;
-use brickfs_common::ids::NodeId;
+use brickfs_common::cluster::fleet_rights::Tenant;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -17,7 +17,7 @@ pub struct Places {
 struct Taken {
     count: usize,
     strangers_count: usize,
-    clients: HashMap<NodeId, usize>,
+    clients: HashMap<Tenant, usize>,
 }
 
 /// One connection's place; dropping it gives it back.
@@ -29,7 +29,7 @@ pub struct Place {
 #[derive(Clone, Copy)]
 enum Whose {
     Stranger,
-    Client(NodeId),
+    Client(Tenant),
     Other,
 }
 
@@ -43,25 +43,31 @@ impl Places {
     pub fn take(self: &Arc<Self>, remote: &Remote) -> Result<Place, String> {
         let whose = match remote.identity {
             None => Whose::Stranger,
-            Some(identity) if identity.role == Role::Client => Whose::Client(identity.id),
+            Some(identity) if identity.role == Role::Client => {
+                Whose::Client(Tenant::new(identity.id, remote.address.ip()))
+            }
             Some(_) => Whose::Other,
         };
         let (mut taken, limits) = (self.taken(), &self.limits);
-        let (count, count_max, what) = match whose {
-            Whose::Stranger => (taken.strangers_count, limits.strangers_max, "without a certificate"),
-            Whose::Client(id) => (taken.clients.get(&id).copied().unwrap_or(0), limits.of_client_max, "of this client"),
-            Whose::Other => (taken.count, limits.connections_max, "in total"),
-        };
-        if count_max == 0 && matches!(whose, Whose::Stranger) {
-            return Err("it presented no certificate of this cluster".to_owned());
-        }
-        if count >= count_max {
-            return Err(format!("there are {count_max} connections {what} already"));
+        match whose {
+            Whose::Stranger if limits.strangers_max == 0 => {
+                return Err("it presented no certificate of this cluster".to_owned());
+            }
+            Whose::Stranger if taken.strangers_count >= limits.strangers_max => {
+                return Err(format!("there are {} connections without a certificate already", limits.strangers_max));
+            }
+            Whose::Client(tenant) => {
+                tenant.check_room(taken.clients.get(&tenant).copied().unwrap_or(0), limits.of_client_max)?;
+            }
+            Whose::Stranger | Whose::Other => {}
         }
         // Nodes and operators always find a way in: an eighth of all is theirs.
         let reserved = if matches!(whose, Whose::Other) { 0 } else { limits.connections_max / 8 };
         if taken.count >= limits.connections_max - reserved {
-            return Err(format!("there are {} connections in total already", taken.count));
+            return Err(format!(
+                "there are {} connections in total already: raise max_connections in brickd.toml",
+                taken.count
+            ));
         }
         taken.count += 1;
         match whose {
@@ -96,7 +102,7 @@ impl Drop for Place {
 mod tests {
     use super::*;
     use crate::security::role::{PeerIdentity, Serial};
-    use brickfs_common::ids::ClusterId;
+    use brickfs_common::ids::{ClusterId, NodeId};
 
     fn remote(who: Option<(Role, u8)>) -> Remote {
         let identity = who.map(|(role, id)| PeerIdentity {
@@ -120,13 +126,13 @@ mod tests {
         let first = take(&client).ok().unwrap();
         let mut kept: Vec<_> = [take(&client), take(&stranger), take(&other)].into_iter().flatten().collect();
         assert_eq!(kept.len(), 3);
-        assert_eq!(refused(&client), "there are 2 connections of this client already");
+        assert!(refused(&client).starts_with("this client has 2 connections to this node"));
         assert_eq!(refused(&stranger), "there are 1 connections without a certificate already");
         drop(first);
         kept.extend([take(&client), take(&peer), take(&peer)].into_iter().flatten());
         assert_eq!(kept.len(), 6);
-        assert_eq!(refused(&peer), "there are 6 connections in total already");
-        assert_eq!(refused(&other), "there are 6 connections in total already");
+        assert!(refused(&peer).starts_with("there are 6 connections in total already"));
+        assert!(refused(&other).contains("max_connections"));
         let many = Places::new(Limits { connections_max: 16, of_client_max: 16, ..limits });
         let of_client: Vec<_> = std::iter::from_fn(|| many.take(&other).ok()).collect();
         assert_eq!(of_client.len(), 14, "an eighth is for nodes");

@@ -42,6 +42,12 @@ impl NewKey {
         NewKey::of(Zeroizing::new(KeyPair::try_from(key.as_slice())?))
     }
 
+    /// Requests another certificate for this key (PEM).
+    pub(super) fn of_pem(key: &str) -> anyhow::Result<NewKey> {
+        let [key] = pem::decode(key, [pem::PRIVATE_KEY])?;
+        NewKey::of(Zeroizing::new(KeyPair::try_from(key.as_slice())?))
+    }
+
     fn of(key: Zeroizing<KeyPair>) -> anyhow::Result<NewKey> {
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();

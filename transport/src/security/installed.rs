@@ -128,10 +128,13 @@ fn names_host(installed: &Installed, hosts: &[TypedHost]) -> bool {
     hosts.iter().any(|host| installed.bundle.addresses.iter().any(|address| host.is_at(address)))
 }
 
-/// The one that administrates the cluster of a host: that which names it, else the only one.
+/// The one that administrates the cluster of a host: that which names it, else the only one. A client with `--manage`
+/// counts unless an administrator's bundle is for the same cluster.
 pub fn choose_admin<'a>(installed: &'a [Installed], host: &TypedHost) -> anyhow::Result<&'a Installed> {
-    let all: Vec<&Installed> =
-        installed.iter().filter(|installed| installed.bundle.who().role == Role::Admin).collect();
+    let is_admin = |one: &Installed| one.bundle.who().role == Role::Admin;
+    let has_admin = |cluster| installed.iter().any(|one| is_admin(one) && one.bundle.who().cluster == cluster);
+    let manages = |one: &Installed| one.bundle.rights().manage && !has_admin(one.bundle.who().cluster);
+    let all: Vec<&Installed> = installed.iter().filter(|one| is_admin(one) || manages(one)).collect();
     let named: Vec<&Installed> =
         all.iter().copied().filter(|installed| names_host(installed, std::slice::from_ref(host))).collect();
     match (named.as_slice(), all.as_slice()) {

@@ -29,6 +29,7 @@ pub mod role;
 pub mod tls;
 pub mod token;
 pub mod trust;
+mod turn_away;
 mod verify;
 
 #[cfg(test)]

@@ -30,6 +30,11 @@ pub fn serial_for(request: &str) -> anyhow::Result<Serial> {
     Ok(Serial((rand::random::<u128>() & RANDOM_BITS) | key_hash(&requested_key(request)?.subject_public_key_info())))
 }
 
+/// Whether two serial numbers identify the same key.
+pub fn name_same_key(one: Serial, other: Serial) -> bool {
+    one.in_state().names_key() && other.in_state().names_key() && one.0 & KEY_BITS == other.0 & KEY_BITS
+}
+
 fn key_hash(public_key: &[u8]) -> u128 {
     Sha256::digest(public_key).iter().fold(0, |hash: u128, byte| hash << 8 | u128::from(*byte)) & KEY_BITS
 }

@@ -2,10 +2,15 @@
 //! gets its certificates like a node that renews: each is signed by a voter and written down before it is given out.
 
 use crate::cluster::command::{Refusal, check_new_serial, is_normal_path, revoke};
-use crate::cluster::state::{CLIENT_CERTIFICATES_MAX, CLIENTS_MAX, Certificate, ClientState, ClusterState};
+use crate::cluster::fleet_rights::FleetRights;
+use crate::cluster::state::{CLIENTS_MAX, Certificate, ClientState, ClusterState};
 use crate::ids::{CertSerial, GrantKey, NodeId};
 use crate::volume_spec::{is_node_name, shorten};
 use serde::{Deserialize, Serialize};
+
+/// How long a shared client's certificates stay revoked. They last for years, and would fill the table of revocations.
+/// Afterwards the client is refused as unknown.
+const SHARED_REVOCATION_MS: u64 = 90 * 86_400_000;
 
 /// A client that is let in.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -104,7 +109,7 @@ pub(super) fn renew(state: &mut ClusterState, renew: &RenewClient) -> Result<(),
     let client = state.clients.values_mut().find(|client| client.id == renew.client);
     let client = client.ok_or(Refusal::ClientGone)?;
     client.certificates.retain(|certificate| certificate.ends_ms > renew.now_ms);
-    if client.certificates.len() >= CLIENT_CERTIFICATES_MAX {
+    if client.certificates.len() >= FleetRights::of(client.id).certificates_max() {
         return Err(Refusal::TooManyCertificates);
     }
     client.certificates.push(Certificate { serial: renew.serial, ends_ms: renew.ends_ms });
@@ -112,10 +117,23 @@ pub(super) fn renew(state: &mut ClusterState, renew: &RenewClient) -> Result<(),
     Ok(())
 }
 
+pub(super) fn extend(state: &mut ClusterState, renew: &RenewClient) -> Result<(), Refusal> {
+    let client = state.clients.values_mut().find(|client| client.id == renew.client).ok_or(Refusal::ClientGone)?;
+    // The end of a CA rotation may have dropped it.
+    let known = client.certificates.iter_mut().find(|certificate| certificate.serial == renew.serial);
+    let known = known.ok_or(Refusal::ClientGone)?;
+    known.ends_ms = known.ends_ms.max(renew.ends_ms);
+    client.certificates.sort_by_key(|certificate| certificate.ends_ms);
+    state.ca.note_renewal(renew.client);
+    Ok(())
+}
+
 pub(super) fn remove(state: &mut ClusterState, name: &str, now_ms: u64) -> Result<(), Refusal> {
     let client = state.clients.remove(name).ok_or_else(|| Refusal::NoSuchClient(shorten(name)))?;
+    let latest_ms =
+        if FleetRights::of(client.id).shared { now_ms.saturating_add(SHARED_REVOCATION_MS) } else { u64::MAX };
     for certificate in client.certificates.into_iter().chain(state.ca.forget(client.id)) {
-        match revoke(state, certificate.serial, certificate.ends_ms, now_ms) {
+        match revoke(state, certificate.serial, certificate.ends_ms.min(latest_ms), now_ms) {
             // A client that the state does not have is let in nowhere, whatever its certificate says.
             Ok(()) | Err(Refusal::TooManyRevoked) => {}
             Err(refusal) => return Err(refusal),

@@ -17,6 +17,7 @@ pub mod snapshot_restore;
 pub mod token;
 pub mod volume;
 
+use crate::cluster::fleet_rights::FleetRights;
 pub use client::{AddClient, RenewClient};
 pub use elastic::{Resize, ResizeAction, ResizeRefusal};
 pub use node::{AddNode, RenewCertificate};
@@ -120,6 +121,8 @@ pub enum Command {
     RotateCa(CaStep),
     /// A client has a new certificate.
     RenewClient(RenewClient),
+    /// A client's certificate was signed again, with a later end.
+    ExtendClient(RenewClient),
     /// Forget a client and revoke its certificates.
     RemoveClient {
         /// The client.
@@ -212,7 +215,10 @@ impl Command {
     pub fn needs_version(&self) -> u32 {
         match self {
             Command::AddScraper(_) | Command::RotateCa(_) => crate::versions::CLUSTER_VERSION_0_3,
-            Command::ReattachQuota { .. } => crate::versions::CLUSTER_VERSION_0_4,
+            Command::ReattachQuota { .. } | Command::ExtendClient(_) => crate::versions::CLUSTER_VERSION_0_4,
+            Command::AddClient(add) if FleetRights::of(add.id) != FleetRights::default() => {
+                crate::versions::CLUSTER_VERSION_0_4
+            }
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
@@ -289,6 +295,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::AddScraper(add) => client::add(&mut next, add, true)?,
         Command::RotateCa(step) => ca_rotation::apply(&mut next, step)?,
         Command::RenewClient(renew) => client::renew(&mut next, renew)?,
+        Command::ExtendClient(renew) => client::extend(&mut next, renew)?,
         Command::RemoveClient { name, now_ms } => client::remove(&mut next, name, *now_ms)?,
         Command::ChangeSet(change) => set::change(&mut next, change)?,
         Command::NodeLost(lost) => set::node_lost(&mut next, lost)?,

@@ -4,9 +4,7 @@ use crate::cluster::address::BadAddress;
 use crate::cluster::command::elastic::ResizeRefusal;
 use crate::cluster::command::replicas::ReplicasRefusal;
 use crate::cluster::command::set::SETS_PER_COMMAND_MAX;
-use crate::cluster::state::{
-    ADDRESSES_MAX, CLIENT_CERTIFICATES_MAX, CLIENTS_MAX, NODES_MAX, REVOKED_MAX, TOKENS_MAX, VOLUMES_MAX,
-};
+use crate::cluster::state::{ADDRESSES_MAX, CLIENTS_MAX, NODES_MAX, REVOKED_MAX, TOKENS_MAX, VOLUMES_MAX};
 use crate::ids::{BrickId, CertSerial, NodeId, SetId, VolumeId};
 use crate::membership::transition::SetRefusal;
 use crate::volume_spec::{BadOption, REPLICA_MAX, VOLUME_BRICKS_MAX};
@@ -309,7 +307,9 @@ pub enum Refusal {
     #[error("this client is unknown or was removed: add it with 'brickctl client add'")]
     ClientGone,
     /// More certificates than a client needs.
-    #[error("this client has {CLIENT_CERTIFICATES_MAX} unexpired certificates, which is the limit")]
+    #[error(
+        "this client has reached its limit of unexpired certificates: remove it and add it again, with --shared if several hosts use it"
+    )]
     TooManyCertificates,
     /// A client that administrates and mounts.
     #[error("an administrator cannot mount: leave out --volume, --subdir, --ro and --squash-root")]

@@ -351,3 +351,26 @@ fn a_node_that_a_restored_cluster_waits_for_comes_back_under_its_id() {
     let third = AddNode { node: stranger, serial: serial(51), ..again };
     assert!(apply(&back, &Command::AddNode(third)).is_err(), "a token is for one node");
 }
+
+#[test]
+fn an_extended_certificate_takes_no_place_and_stays_revoked_until_its_new_end() {
+    let state = after(&one_node(), &[Command::AddClient(client("alpha", 1)), renewal(1, 1), renewal(1, 2)]);
+    let client = NodeId(id16(7_001));
+    let extend = |n, ends_ms| Command::ExtendClient(RenewClient { client, serial: serial(n), ends_ms, now_ms: 5 });
+    let state = after(&state, &[extend(1, 200 * HOUR_MS), extend(1, 150 * HOUR_MS)]);
+    assert_eq!(state.clients["alpha"].certificates.len(), 2);
+    assert_eq!(refusal(&state, extend(3, 200 * HOUR_MS)), Refusal::ClientGone);
+    let state = after(&state, &[Command::RemoveClient { name: "alpha".to_owned(), now_ms: 10 }]);
+    assert_eq!(state.revoked[&serial(1)], 200 * HOUR_MS);
+}
+
+#[test]
+fn a_shared_client_needs_upgraded_nodes_and_is_revoked_for_a_limited_time() {
+    let id = FleetRights { shared: true, manage: false }.id_from([1; 16]);
+    let add = Command::AddClient(AddClient { id, ..client("fleet", 1) });
+    let old = ClusterState { cluster_version: 7, ..one_node() };
+    assert_eq!(refusal(&old, add.clone()), Refusal::NeedsVersion { needed: 8, version: 7 });
+    let renew = Command::RenewClient(RenewClient { client: id, serial: serial(1), ends_ms: u64::MAX, now_ms: 5 });
+    let state = after(&one_node(), &[add, renew, Command::RemoveClient { name: "fleet".to_owned(), now_ms: 0 }]);
+    assert_eq!(state.revoked[&serial(1)], 90 * 24 * HOUR_MS);
+}

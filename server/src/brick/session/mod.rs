@@ -32,6 +32,7 @@ use crate::security::layer::entry_of;
 use crate::security::role::Role;
 use crate::security::rules::SESSION;
 use crate::workers::ConnectionTasks;
+use brickfs_common::cluster::fleet_rights::Tenant;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, VolumeNews};
 use brickfs_common::ids::ClientId;
@@ -117,9 +118,9 @@ impl FopsService {
         let remote = request.extensions().get::<Remote>().and_then(|remote| remote.identity);
         let source = Source { address, holder: remote.map(|identity| identity.id) };
         let who = entry_of(request.extensions());
-        let visitor = match remote.filter(|identity| identity.role == Role::Client) {
+        let visitor = match remote.filter(|identity| identity.role == Role::Client).zip(address) {
             None => None,
-            Some(identity) => match self.visitors.enter(identity.id) {
+            Some((identity, address)) => match self.visitors.enter(Tenant::new(identity.id, address)) {
                 Ok(visitor) => Some(visitor),
                 Err(reason) => {
                     self.note_refusal(who, "", &reason);

@@ -6,10 +6,10 @@ use crate::brick::session::memory::{Memory, OWN_BYTES, SHARED_MAX_BYTES, Shared,
 use crate::brick::volume::sessions::clients::Owner;
 use crate::security::grants::Grants;
 use crate::security::rate_limit::Allowance;
+use brickfs_common::cluster::fleet_rights::{FleetRights, Tenant};
 use brickfs_common::cluster::state::CLIENTS_MAX;
 use brickfs_common::fop::CONTENT_MAX_BYTES;
 use brickfs_common::fop::Hello;
-use brickfs_common::ids::NodeId;
 use brickfs_proto::v1::{Call, Op};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -22,6 +22,8 @@ const SESSIONS_PER_S: u32 = 20;
 const SESSIONS_AT_ONCE: u32 = 64;
 /// Clients that are remembered without a session: then those are forgotten.
 const SHARES_MAX: usize = 2 * CLIENTS_MAX;
+/// Mounts of one shared client on a node, from all addresses.
+const SHARED_MOUNTS_MAX: usize = 16_384;
 /// What a lock that may be waited for counts as: a client has 960 of them.
 const LOCK_BYTES: u32 = 64 << 10;
 /// So many open objects and locks in a greeting cost as much as beginning another session.
@@ -42,7 +44,7 @@ pub struct Visitors {
     memory: Shared,
     /// Sessions of one client at once: a mount has one with each node.
     sessions_max: usize,
-    shares: Mutex<HashMap<NodeId, Share>>,
+    shares: Mutex<HashMap<Tenant, Share>>,
 }
 
 struct Share {
@@ -53,8 +55,7 @@ struct Share {
 
 /// A session of a client from elsewhere; dropping it gives its place back.
 pub struct Visitor {
-    /// The client.
-    pub id: NodeId,
+    tenant: Tenant,
     /// What it may do.
     pub access: Arc<Access>,
     visitors: Arc<Visitors>,
@@ -68,25 +69,29 @@ impl Visitors {
     }
 
     /// A place for a session, or why there is none.
-    pub fn enter(self: &Arc<Self>, id: NodeId) -> Result<Visitor, String> {
-        let grant = self.grants.of(id).ok_or("this client is unknown or was removed")?;
+    pub fn enter(self: &Arc<Self>, tenant: Tenant) -> Result<Visitor, String> {
+        let grant = self.grants.of(tenant.client()).ok_or("this client is unknown or was removed")?;
         let mut shares = self.shares();
         if shares.len() >= SHARES_MAX {
             shares.retain(|_, share| share.is_used());
         }
-        let share = shares.entry(id).or_insert_with(|| Share::new(self.memory.for_client(), self.sessions_max));
-        if share.sessions_count >= self.sessions_max {
-            return Err(format!("client '{}' has {} sessions with this node already", grant.name, self.sessions_max));
+        let sessions_max = tenant.mounts_max(self.sessions_max);
+        let share = shares.entry(tenant).or_insert_with(|| Share::new(self.memory.for_client(), sessions_max));
+        if share.sessions_count >= sessions_max {
+            return Err(format!(
+                "client '{}' has {sessions_max} sessions with this node already: raise max_client_mounts in brickd.toml",
+                grant.name
+            ));
         }
         if share.begun.take(Instant::now()).is_err() {
             return Err(format!("client '{}' opens more than {SESSIONS_PER_S} sessions a second", grant.name));
         }
         share.sessions_count += 1;
         let (access, memory) = (Arc::new(Access::new(grant)), share.memory.clone());
-        Ok(Visitor { id, access, visitors: self.clone(), memory })
+        Ok(Visitor { tenant, access, visitors: self.clone(), memory })
     }
 
-    fn shares(&self) -> MutexGuard<'_, HashMap<NodeId, Share>> {
+    fn shares(&self) -> MutexGuard<'_, HashMap<Tenant, Share>> {
         self.shares.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -108,20 +113,22 @@ impl Share {
 impl Visitor {
     /// The client as a volume knows it. A mount that has ended counts until its lease expires, so it may have more.
     pub fn owner(&self) -> Owner {
-        Owner { id: self.id, mounts_max: 2 * self.visitors.sessions_max }
+        let id = self.tenant.client();
+        let mounts_max = if FleetRights::of(id).shared { SHARED_MOUNTS_MAX } else { 2 * self.visitors.sessions_max };
+        Owner { id, mounts_max }
     }
 
     /// A greeting that says much costs as much as several.
     pub fn pay_for(&self, hello: &Hello) {
         let said = (hello.open_objects.len() + hello.locks.len()) / SAID_FOR_ONE;
-        if let Some(share) = self.visitors.shares().get_mut(&self.id) {
+        if let Some(share) = self.visitors.shares().get_mut(&self.tenant) {
             share.begun.spend(said as u32);
         }
     }
 
     /// Ends when the client is not let in any more.
     pub fn ended(&self) -> impl Future<Output = ()> + use<> {
-        self.visitors.grants.ended(self.id)
+        self.visitors.grants.ended(self.tenant.client())
     }
 
     /// Room for a call and its reply; waits for it. It is given back when the reply has been sent.
@@ -137,7 +144,7 @@ impl Visitor {
 impl Drop for Visitor {
     fn drop(&mut self) {
         let mut shares = self.visitors.shares();
-        if let Some(share) = shares.get_mut(&self.id) {
+        if let Some(share) = shares.get_mut(&self.tenant) {
             share.sessions_count -= 1;
         }
     }
@@ -161,6 +168,7 @@ fn bytes_of(call: &Call) -> u32 {
 mod tests {
     use super::*;
     use crate::security::grants::tests::grants_of;
+    use brickfs_common::ids::NodeId;
     use futures::FutureExt as _;
 
     const ID: NodeId = NodeId([5; 16]);
@@ -168,6 +176,10 @@ mod tests {
     fn visitors() -> Arc<Visitors> {
         let memory = Shared::new(1 << 30);
         Visitors::new(grants_of(&[("laptop", ID, false), ("other", NodeId([6; 16]), false)]), memory, 16)
+    }
+
+    fn tenant(id: NodeId) -> Tenant {
+        Tenant::new(id, [127, 0, 0, 1].into())
     }
 
     fn read(length: u64) -> Call {
@@ -179,23 +191,24 @@ mod tests {
     #[test]
     fn a_client_has_so_many_sessions_and_a_stranger_none() {
         let visitors = visitors();
-        let mut sessions: Vec<_> = (0..16).map(|_| visitors.enter(ID).unwrap()).collect();
-        assert!(visitors.enter(ID).err().unwrap().contains("'laptop' has 16 sessions"));
-        assert!(visitors.enter(NodeId([6; 16])).is_ok(), "others have their own");
+        let mut sessions: Vec<_> = (0..16).map(|_| visitors.enter(tenant(ID)).unwrap()).collect();
+        assert!(visitors.enter(tenant(ID)).err().unwrap().contains("'laptop' has 16 sessions"));
+        assert!(visitors.enter(tenant(NodeId([6; 16]))).is_ok(), "others have their own");
         sessions.pop();
-        sessions.push(visitors.enter(ID).unwrap());
-        assert!(visitors.enter(NodeId([8; 16])).err().unwrap().contains("unknown"));
+        sessions.push(visitors.enter(tenant(ID)).unwrap());
+        assert!(visitors.enter(tenant(NodeId([8; 16]))).err().unwrap().contains("unknown"));
         sessions.clear();
         assert!(visitors.shares().values().all(|share| !share.is_used()));
-        let begun = (0..200).filter(|_| visitors.enter(ID).is_ok()).count();
+        let begun = (0..200).filter(|_| visitors.enter(tenant(ID)).is_ok()).count();
         assert!(begun < SESSIONS_AT_ONCE as usize, "{begun} sessions begun one after the other");
-        assert!(visitors.enter(ID).err().unwrap().contains("20 sessions a second"));
+        assert!(visitors.enter(tenant(ID)).err().unwrap().contains("20 sessions a second"));
     }
 
     #[test]
     fn who_has_used_up_its_room_waits_and_nobody_else_does() {
         let visitors = visitors();
-        let (one, same, other) = (visitors.enter(ID), visitors.enter(ID), visitors.enter(NodeId([6; 16])));
+        let (one, same, other) =
+            (visitors.enter(tenant(ID)), visitors.enter(tenant(ID)), visitors.enter(tenant(NodeId([6; 16]))));
         let (one, same, other) = (one.unwrap(), same.unwrap(), other.unwrap());
         let take = |visitor: &Visitor| visitor.take_room(&read(1 << 20)).now_or_never().flatten();
         let mut taken: Vec<_> = std::iter::from_fn(|| take(&one)).collect();
@@ -205,7 +218,7 @@ mod tests {
         assert!(take(&same).is_some());
         // A session that ends does not give the client a second room.
         drop((one, same));
-        let again = visitors.enter(ID).unwrap();
+        let again = visitors.enter(tenant(ID)).unwrap();
         assert_eq!(std::iter::from_fn(|| take(&again)).map(drop).take(3).count(), 3);
         let more: Vec<_> = std::iter::from_fn(|| take(&again)).collect();
         assert_eq!(more.len(), 1);

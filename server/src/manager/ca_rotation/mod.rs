@@ -14,6 +14,7 @@ use brickfs_common::cluster::ca_rotation::{
     CaRefusal, CaReport, CaStep, Need, PendingClient, list, pending_clients, pending_nodes,
 };
 use brickfs_common::cluster::command::Command;
+use brickfs_common::cluster::fleet_rights::FleetRights;
 use brickfs_common::cluster::state::{Certificate, ClusterState};
 use brickfs_common::ids::NodeId;
 use brickfs_transport::security::trust::{Pins, Trust};
@@ -129,6 +130,10 @@ pub fn share_key(node: &Node, caller: NodeId, hash: &[u8]) -> anyhow::Result<Opt
 /// Refuses to renew a client certificate that may be a forgery. Handshakes have checked all other certificates.
 pub fn check_renewal(node: &Node, caller: &PeerIdentity) -> anyhow::Result<()> {
     ensure!(
+        caller.role != Role::Client || !FleetRights::of(caller.id).shared,
+        "a shared bundle is not renewed: replace it with one from 'brickctl client reissue'"
+    );
+    ensure!(
         caller.role != Role::Client || caller.serial.in_state().names_key() || node.state()?.ca.rotation.is_none(),
         "a bundle from before release 0.3.0 cannot be renewed during a CA rotation: run 'brickctl client reissue'"
     );
@@ -157,6 +162,7 @@ pub async fn sign(node: &Node, id: NodeId, request: &str, hash: &[u8]) -> anyhow
         let (_, client) = state.client_by_id(id).filter(|_| rotation.is_announced).ok_or(CaRefusal::Outdated)?;
         ensure!(!rotation.is_at_limit(id, now_ms), CaRefusal::TooManyCertificates);
         planned.grant.holder = super::clients::holder_of(client);
+        (planned.grant.lifetime, planned.ends_ms) = super::clients::term_of(node, id, &authority, now_ms);
     }
     let signed = authority.sign(request, &planned.grant, SystemTime::now())?;
     let certificate = Certificate { serial: planned.grant.serial.in_state(), ends_ms: planned.ends_ms };

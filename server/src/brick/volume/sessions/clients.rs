@@ -204,7 +204,8 @@ impl Clients {
         let count = self.by_id.values().filter(|known| known.owner.is_some() && known.owner == owner).count();
         if count >= mounts_max {
             return Err(format!(
-                "this client has {mounts_max} mounts on this node already, including recently closed ones"
+                "this client has {mounts_max} mounts on this node already, including recently closed ones: wait, or raise \
+                 max_client_mounts in brickd.toml"
             ));
         }
         Ok(())
