@@ -16,6 +16,7 @@ mod consistency;
 mod fs;
 mod host;
 mod kernel;
+mod ledger;
 mod ops;
 mod prefetch;
 mod promise;
@@ -33,4 +34,5 @@ pub use kernel::{
     ALL_PAGES, BACKGROUND_MAX, Creating, End, Item, Job, Kernel, Lane, Listing, Locking, NO_PAGES, Opened, Span, Told,
     UNKNOWN_ID, Writing,
 };
+pub use ledger::{Inheritance, InodeRecord, Ledger};
 pub use ops::DRAIN_XATTR;

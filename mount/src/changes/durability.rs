@@ -169,6 +169,12 @@ impl Durability {
         self.directories.0.remove(&gfid).zip(losses).is_none_or(|(directory, losses)| directory.loss == losses)
     }
 
+    /// Counts a change that another process has made.
+    pub fn assume_unflushed(&mut self) {
+        self.sent += 1;
+        self.answered += 1;
+    }
+
     /// See `Changes::unflushed`.
     pub fn unflushed(&self) -> (u64, bool) {
         (self.answered, self.answered > self.flushed)

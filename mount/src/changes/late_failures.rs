@@ -57,6 +57,13 @@ impl LateFailures {
         }
     }
 
+    /// An earlier process has died with a backlog, or with failures. Which changes those were is unknown.
+    pub fn add_lost_backlog(&mut self) {
+        let text = "the serving process died before it had delivered or reported all queued changes";
+        tracing::error!("{text}; this mount is synchronous until it is mounted again");
+        (self.summary, self.first_error) = (Failures::new(1, text), Some(Errno::EIO));
+    }
+
     /// The error that a call has to return.
     pub fn take(&mut self, gfid: Gfid, reporter: Reporter) -> Result<(), Errno> {
         let Some(error) = self.unreported.get_mut(&gfid).map(|errors| &mut errors[reporter as usize]) else {

@@ -416,6 +416,20 @@ impl<W> Changes<W> {
         self.reports.lose_locks(file);
     }
 
+    /// An earlier process has died with its queues and its unreported errors. The next syncfs flushes the volume and fails.
+    pub fn inherit(&mut self, had_backlog: bool) {
+        self.durability.assume_unflushed();
+        self.reports.fail_mount(Errno::EIO);
+        if had_backlog {
+            self.late_failures.add_lost_backlog();
+        }
+    }
+
+    /// Makes the next fsync of a file fail.
+    pub fn keep_unreported(&mut self, file: Gfid) {
+        self.reports.lose_changes(file, &[]);
+    }
+
     /// EIO if a descriptor's locks are lost.
     pub fn check_descriptor(&self, handle: u64) -> Result<(), Errno> {
         self.reports.check_descriptor(handle)

@@ -8,6 +8,7 @@
 //! | a file's changes are lost | an fsync of each open descriptor, a close of one that wrote, or else a later descriptor's fsync |
 //! | any change is lost | syncfs |
 //! | a file's locks are lost | all I/O through its open descriptors |
+//! | the mount's process dies | all I/O through earlier descriptors, syncfs, and the calls in `state::restart` |
 
 use brickfs_client::mistakes::Mistake;
 use brickfs_common::errno::Errno;

@@ -66,7 +66,7 @@ impl Fs {
         set: SetAttr,
     ) -> Result<Told, Errno> {
         if let Some(handle) = handle.filter(|_| set.size.is_some()) {
-            self.with(|state| state.changes.check_descriptor(handle))?;
+            self.with(|state| state.check_descriptor(handle))?;
         }
         if self.backend.is_read_without_lease() {
             return Err(Errno::EROFS);

@@ -69,7 +69,7 @@ impl Fs {
     ) -> Result<Bytes, Errno> {
         let (object, is_cached, is_busy, known) = self.with(|state| {
             state.note_used(ino, handle);
-            state.changes.check_descriptor(handle)?;
+            state.check_descriptor(handle)?;
             let (object, is_cached) = match state.file(handle) {
                 Ok(file) => (file.object, !file.direct),
                 Err(_) => (state.object(ino)?, false),

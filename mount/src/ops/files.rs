@@ -178,6 +178,9 @@ impl Fs {
     /// A process closes a descriptor. This waits for the file's writes, releases the process's locks, and returns the
     /// descriptor's error.
     pub async fn flush(self: &Arc<Self>, caller: Caller, (ino, handle): (u64, u64), owner: u64) -> Result<(), Errno> {
+        if self.is_inherited(handle) {
+            return Err(Errno::EIO);
+        }
         let file = self.with(|state| {
             state.tables.closed(ino, handle);
             state.file(handle).inspect(|file| state.queue_times(file.object.gfid))
@@ -201,7 +204,10 @@ impl Fs {
                 state.forget_lost(lost);
             });
         }
-        let result = self.with(|state| state.changes.end_close(handle));
+        let result = self.with(|state| {
+            state.note_written(ino);
+            state.changes.end_close(handle)
+        });
         if let Err(errno) = result {
             tracing::warn!(gfid = %object.gfid, pid = caller.pid, "written data is lost, and close reports it, which shells ignore: {errno}");
         }

@@ -165,7 +165,9 @@ impl Fs {
     pub async fn link(self: &Arc<Self>, caller: Caller, ino: u64, name: (u64, &[u8])) -> Result<Told, Errno> {
         self.barrier(caller, Operation::Link(ino)).await?;
         let (object, (new_parent, new_name)) = (self.object(ino)?, self.named(name.0, name.1)?);
-        self.with(|state| state.changes.take_late_failure(object.gfid, Reporter::NewName))?;
+        self.with(|state| {
+            state.changes.take_late_failure(object.gfid, Reporter::NewName).and(state.report_incomplete(ino))
+        })?;
         let linked = self.change(caller, (ino, None), Fop::Link { object, new_parent, new_name }).await?;
         self.with(|state| state.learn(linked.reply.parent.as_ref(), linked.asked));
         self.enter(caller, name, linked).await
@@ -216,8 +218,10 @@ impl Fs {
             (keys, keys.map(|key| state.tables.find(key)))
         });
         self.barrier(caller, Operation::Rename(known)).await?;
-        if let Some(moved) = known[0].and_then(|ino| self.object(ino).ok()) {
-            self.with(|state| state.changes.take_late_failure(moved.gfid, Reporter::NewName))?;
+        if let Some((ino, moved)) = known[0].and_then(|ino| Some((ino, self.object(ino).ok()?))) {
+            self.with(|state| {
+                state.changes.take_late_failure(moved.gfid, Reporter::NewName).and(state.report_incomplete(ino))
+            })?;
         }
         let reply = self.with(|state| {
             let home = state.begin_rename(keys);

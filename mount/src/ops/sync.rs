@@ -19,7 +19,8 @@ impl Fs {
     ) -> Result<(), Errno> {
         let (file, point) =
             self.with(|state| (state.file(handle), state.changes.begin_fsync(self.backend.asked_again())));
-        let object = file?.object;
+        // An earlier process's descriptor reports the loss, so that a later one need not.
+        let object = file.inspect_err(|_| _ = self.with(|state| state.report_inherited_loss(ino)))?.object;
         self.barrier(caller, Operation::Fsync(ino)).await?;
         let mut answered = self.call(caller, Fop::Fsync { object, data_only }).await?;
         self.barrier(caller, Operation::EndFsync(ino)).await?;
@@ -30,7 +31,8 @@ impl Fs {
             let (result, lost) =
                 state.changes.end_fsync((object.gfid, handle), point, &answered.reply, self.backend.losses_count());
             state.forget_lost(lost);
-            result
+            state.note_written(ino);
+            result.and(state.report_inherited_loss(ino))
         })
     }
 
@@ -40,7 +42,10 @@ impl Fs {
         let (directory, backend) = (self.object(ino)?, &self.backend);
         self.barrier(caller, Operation::FsyncDir).await?;
         let synced = self.call(caller, Fop::Fsync { object: directory, data_only }).await?.done();
-        self.with(|state| state.changes.take_late_failure(directory.gfid, Reporter::Fsync)).and(synced)?;
+        self.with(|state| {
+            state.changes.take_late_failure(directory.gfid, Reporter::Fsync).and(state.report_inherited_loss(ino))
+        })
+        .and(synced)?;
         let mut losses = None;
         if self.with(|state| {
             state.changes.is_directory_in_doubt(directory.gfid, backend.session(), || backend.reaches_all_sets())

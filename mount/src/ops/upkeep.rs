@@ -2,6 +2,7 @@
 
 use crate::changes::Operation;
 use crate::fs::Fs;
+use crate::ledger::{Inheritance, Ledger};
 use crate::tables::pins;
 use brickfs_client::volume::Caller;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
@@ -20,6 +21,17 @@ impl Fs {
     /// Limits inode numbers to 32 bits. To be called before the kernel's first request.
     pub fn use_32_bit_inodes(self: &Arc<Self>) {
         self.with(|state| state.tables.use_32_bit_inodes());
+    }
+
+    /// Continues what earlier processes have left in a ledger, and keeps that up to date. To be called after the options
+    /// are set, and before the kernel's first request.
+    pub fn inherit(self: &Arc<Self>, ledger: Box<dyn Ledger>, inheritance: Inheritance) {
+        self.with(|state| state.inherit(ledger, inheritance));
+    }
+
+    /// Whether an earlier process has opened this file or directory.
+    pub fn is_inherited(self: &Arc<Self>, handle: u64) -> bool {
+        self.with(|state| state.is_inherited(handle))
     }
 
     /// Counts a lookup of an object that the kernel reaches by a file handle. Returns its inode number.

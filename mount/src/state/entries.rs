@@ -2,6 +2,7 @@
 
 use super::{Answered, Asked, State};
 use crate::kernel::Told;
+use crate::ledger::marks;
 use crate::tables::DentryKey;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
@@ -124,10 +125,14 @@ impl State {
     /// The kernel forgets `count` lookups of an inode. Returns whether that has freed much memory.
     pub fn forget(&mut self, ino: u64, count: u64) -> bool {
         let (before, object) = (self.tables.capacity(), self.tables.object(ino));
+        let has_lost_writes = self.tables.inodes().has_marks(ino, marks::LOST_WRITES);
         self.tables.forget(ino, count);
         // The kernel is short of memory, or was told to drop its caches.
         if let Some(object) = object.filter(|_| self.tables.object(ino).is_none()) {
             self.tables.cache().forget(object.gfid);
+            if has_lost_writes {
+                self.changes.keep_unreported(object.gfid);
+            }
         }
         // A removal alone may lower the capacity by one. A table that shrinks loses at least half.
         let has_shrunk = self.tables.capacity() < before * 3 / 4;

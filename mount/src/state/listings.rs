@@ -61,6 +61,7 @@ impl State {
 
     /// Begins a reply that continues after `offset`.
     pub fn begin_listing(&mut self, handle: u64, (offset, plus): (u64, bool)) -> Result<Filling, Errno> {
+        self.dirs.find(handle)?;
         let (dir, reads_ahead) = (self.dirs.get_mut(handle).ok_or(Errno::EBADF)?, offset != 0);
         dir.stream.seek(offset);
         dir.uses_attrs = reads_ahead && (dir.uses_attrs || plus);

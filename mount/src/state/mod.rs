@@ -9,6 +9,7 @@ mod pages;
 mod queueing;
 mod reads;
 mod requests;
+mod restart;
 mod writeback;
 mod writes;
 
@@ -112,6 +113,7 @@ impl State {
     pub fn take_effects(&mut self) -> (Vec<Notice>, Vec<Effect>) {
         self.advance_changes();
         self.return_permit();
+        self.record_backlog();
         (std::mem::take(&mut self.notices), std::mem::take(&mut self.effects))
     }
 
@@ -128,12 +130,12 @@ impl State {
     }
 
     pub fn file(&self, handle: u64) -> Result<OpenFile, Errno> {
-        self.files.get(handle).copied().ok_or(Errno::EBADF)
+        self.files.find(handle).copied()
     }
 
     /// An open file that may be read and written. It gives EIO once its locks are lost.
     pub fn usable_file(&self, handle: u64) -> Result<OpenFile, Errno> {
-        self.changes.check_descriptor(handle).and_then(|()| self.file(handle))
+        self.check_descriptor(handle).and_then(|()| self.file(handle))
     }
 
     /// Sends what is deferred, and ends what has expired.

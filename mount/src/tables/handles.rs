@@ -1,8 +1,12 @@
 //! Open files and directories by the numbers that the kernel knows them by.
 
 use brickfs_client::volume::Caller;
+use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use std::collections::HashMap;
+
+/// The bits of a number above these count the processes that have served the mount, so that none reuses another's number.
+const GENERATION_SHIFT: u32 = 40;
 
 /// What an open file's number stands for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,15 +49,33 @@ impl OpenFile {
 pub struct Handles<T> {
     open: HashMap<u64, T>,
     next: u64,
+    /// Lower numbers are from earlier processes.
+    first: u64,
 }
 
 impl<T> Default for Handles<T> {
     fn default() -> Self {
-        Handles { open: HashMap::new(), next: 0 }
+        Handles { open: HashMap::new(), next: 0, first: 0 }
     }
 }
 
 impl<T> Handles<T> {
+    /// To be called before the first `open`, with the number of earlier processes.
+    pub fn start_generation(&mut self, generation: u64) {
+        self.first = generation << GENERATION_SHIFT;
+        self.next = self.first;
+    }
+
+    /// Whether an earlier process has given out a number.
+    pub fn is_inherited(&self, number: u64) -> bool {
+        number < self.first
+    }
+
+    /// Like `get`, with the error for a program.
+    pub fn find(&self, number: u64) -> Result<&T, Errno> {
+        self.get(number).ok_or(if self.is_inherited(number) { Errno::EIO } else { Errno::EBADF })
+    }
+
     /// Opens one more.
     pub fn open(&mut self, thing: T) -> u64 {
         self.next += 1;

@@ -5,6 +5,7 @@ use super::Asked;
 use super::cached::KernelSize;
 use super::names::DentryKey;
 use super::versions::CachedVersion;
+use crate::ledger::{InodeRecord, Ledger};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
@@ -15,11 +16,14 @@ pub const ROOT_INO: u64 = 1;
 /// Below this many entries the table keeps its room.
 const SHRINK_MIN: usize = 4096;
 
-/// One object that the kernel knows. There may be millions: 104 bytes.
+/// One object that the kernel knows. There may be millions: 112 bytes.
 pub struct Inode {
     /// The object and its home.
     pub object: ObjectRef,
     lookups: u64,
+    /// See `InodeRecord`.
+    opens: u32,
+    marks: u8,
     /// The newest name that the kernel was told of; of no directory if there is none.
     name: DentryKey,
     /// The count of own changes at the last one of this object.
@@ -49,6 +53,8 @@ impl Inode {
         Inode {
             object,
             lookups,
+            opens: 0,
+            marks: 0,
             name: DentryKey { parent: NO_DIRECTORY, hash: 0 },
             changed_at: 0,
             told_ctime_ns: i64::MIN,
@@ -60,6 +66,15 @@ impl Inode {
             has_locks: false,
             has_more_locks: false,
         }
+    }
+
+    fn record(&self, ino: u64) -> InodeRecord {
+        InodeRecord { ino, object: self.object, lookups: self.lookups, opens: self.opens, marks: self.marks }
+    }
+
+    /// Copies it to the ledger, if the mount has one.
+    fn save(&self, ino: u64, ledger: &mut Option<Box<dyn Ledger>>) {
+        ledger.iter_mut().for_each(|ledger| ledger.put(self.record(ino)));
     }
 
     /// The newest name that the kernel was told of.
@@ -104,13 +119,60 @@ pub struct InodeTable {
     root: Gfid,
     /// Numbers fit 32 bits (`enable-ino32`).
     pub is_32_bit: bool,
+    ledger: Option<Box<dyn Ledger>>,
 }
 
 impl InodeTable {
     /// A table with the root alone, which the kernel never forgets.
     pub fn new(root: ObjectRef) -> InodeTable {
         let inodes = HashMap::from([(ROOT_INO, Inode::new(root, 1))]);
-        InodeTable { inodes, aliases: HashMap::new(), root: root.gfid, is_32_bit: false }
+        InodeTable { inodes, aliases: HashMap::new(), root: root.gfid, is_32_bit: false, ledger: None }
+    }
+
+    /// Adds the inodes of earlier processes, and starts to copy all changes to the ledger.
+    pub fn inherit(&mut self, mut ledger: Box<dyn Ledger>, records: impl Iterator<Item = InodeRecord>) {
+        for InodeRecord { ino, object, lookups, opens, marks } in records {
+            if ino != ROOT_INO && ino != self.fit(object.gfid.ino()) {
+                self.aliases.insert(object.gfid, ino);
+            }
+            self.inodes.insert(ino, Inode { opens, marks, ..Inode::new(object, lookups) });
+        }
+        self.inodes.iter().for_each(|(ino, inode)| ledger.put(inode.record(*ino)));
+        self.ledger = Some(ledger);
+    }
+
+    /// See `Ledger::set_backlog`.
+    pub fn record_backlog(&mut self, has_backlog: bool) {
+        self.ledger.iter_mut().for_each(|ledger| ledger.set_backlog(has_backlog));
+    }
+
+    /// Counts a file that is opened or closed.
+    pub fn count_opens(&mut self, ino: u64, change: i32) {
+        if let Some(inode) = self.inodes.get_mut(&ino) {
+            inode.opens = inode.opens.saturating_add_signed(change);
+            inode.save(ino, &mut self.ledger);
+        }
+    }
+
+    /// Whether an inode has any of these `ledger::marks`.
+    pub fn has_marks(&self, ino: u64, marks: u8) -> bool {
+        self.inodes.get(&ino).is_some_and(|inode| inode.marks & marks != 0)
+    }
+
+    /// Sets marks.
+    pub fn add_marks(&mut self, ino: u64, marks: u8) {
+        if let Some(inode) = self.inodes.get_mut(&ino).filter(|inode| inode.marks & marks != marks) {
+            inode.marks |= marks;
+            inode.save(ino, &mut self.ledger);
+        }
+    }
+
+    /// Clears marks. Returns whether any of them was set.
+    pub fn take_marks(&mut self, ino: u64, marks: u8) -> bool {
+        let Some(inode) = self.inodes.get_mut(&ino).filter(|inode| inode.marks & marks != 0) else { return false };
+        inode.marks &= !marks;
+        inode.save(ino, &mut self.ledger);
+        true
     }
 
     /// The number that this mount shows for an object, whether or not the kernel knows it.
@@ -172,13 +234,16 @@ impl InodeTable {
         let inode = self.inodes.entry(ino).or_insert_with(|| Inode::new(object, 0));
         inode.object.home = object.home;
         inode.lookups += 1;
+        inode.save(ino, &mut self.ledger);
         ino
     }
 
     /// Notes what the kernel is told of an object.
     pub fn learn(&mut self, ino: u64, attr: &Attr, asked: Asked) {
         let Some(inode) = self.inodes.get_mut(&ino) else { return };
-        inode.object.home = attr.home;
+        if std::mem::replace(&mut inode.object.home, attr.home) != attr.home {
+            inode.save(ino, &mut self.ledger);
+        }
         inode.told_ctime_ns = nanoseconds(attr.ctime);
         if inode.changed_at <= asked.clock {
             inode.has_acl = attr.has_acl;
@@ -194,8 +259,10 @@ impl InodeTable {
         let inode = self.inodes.get_mut(&ino)?;
         inode.lookups = inode.lookups.saturating_sub(count);
         if inode.lookups > 0 {
+            inode.save(ino, &mut self.ledger);
             return None;
         }
+        self.ledger.iter_mut().for_each(|ledger| ledger.remove(ino));
         let inode = self.inodes.remove(&ino)?;
         self.aliases.remove(&inode.object.gfid);
         if self.inodes.capacity() > SHRINK_MIN && self.inodes.len() < self.inodes.capacity() / 8 {

@@ -33,6 +33,7 @@ pub mod vouched;
 pub mod xattr_names;
 
 use crate::consistency::Consistency;
+use crate::ledger::marks;
 use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};
 use brickfs_common::cache::{Cache, LeaseId};
 use brickfs_common::fop::{Fop, ObjectRef};
@@ -136,6 +137,11 @@ impl Tables {
     /// Limits inode numbers to 32 bits. To be called before the first lookup.
     pub fn use_32_bit_inodes(&mut self) {
         self.inodes.is_32_bit = true;
+    }
+
+    /// The inode table, for what it keeps in the ledger.
+    pub fn inodes(&mut self) -> &mut InodeTable {
+        &mut self.inodes
     }
 
     /// The stamp of a question asked now.
@@ -451,6 +457,7 @@ impl Tables {
     /// This mount's write-behind queue has taken bytes up to `end`.
     pub fn wrote(&mut self, ino: u64, end: u64) {
         self.made.wrote(ino, end);
+        self.inodes.add_marks(ino, marks::QUEUED);
         self.count_change(ino);
     }
 
@@ -469,6 +476,7 @@ impl Tables {
             return None;
         }
         let (handle, attr) = self.made.set(ino, who, set)?;
+        self.inodes.add_marks(ino, marks::QUEUED);
         self.count_change(ino);
         Some((object, handle, attr))
     }

@@ -18,6 +18,7 @@ mod losses;
 mod made;
 mod opens;
 mod ranges;
+mod restarts;
 mod writeback;
 mod writes;
 

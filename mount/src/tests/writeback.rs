@@ -10,7 +10,7 @@ use brickfs_common::writeback::Tag;
 const PROGRAM: Caller = Caller { pid: 5, ..ME };
 
 /// A mount with a private directory.
-fn private() -> (Rig, u64) {
+pub(super) fn private() -> (Rig, u64) {
     let (rig, room) = (Rig::with(Consistency::Coherent), Usage { bytes: 1 << 40, inodes: 1 << 30 });
     *lock(&rig.brick.offer) = Some(Offer { is_granted: true, tag: Tag(7), now: Timestamp { sec: 200, nsec: 0 }, room });
     rig.fs.use_writeback();
@@ -28,7 +28,7 @@ impl Rig {
     }
 
     /// Creates a file in a private directory, and writes two pieces.
-    fn private_file(&self, parent: u64, name: &'static str) -> (u64, u64) {
+    pub(super) fn private_file(&self, parent: u64, name: &'static str) -> (u64, u64) {
         let creating = Creating { parent, perm: 0o644, umask: 0, flags: libc::O_WRONLY | libc::O_CREAT };
         let (told, opened) = ask!(self, create(PROGRAM, name.as_bytes(), creating)).take().unwrap();
         [0, 2]

@@ -1,0 +1,122 @@
+//! A mount that continues after the death of its process.
+
+use super::*;
+use crate::{Inheritance, InodeRecord, Ledger};
+use brickfs_common::fop::RenameFlags;
+use std::collections::BTreeMap;
+
+#[derive(Clone, Default)]
+struct Saved(Arc<Mutex<(BTreeMap<u64, InodeRecord>, bool)>>);
+
+impl Ledger for Saved {
+    fn put(&mut self, record: InodeRecord) {
+        lock(&self.0).0.insert(record.ino, record);
+    }
+
+    fn remove(&mut self, ino: u64) {
+        lock(&self.0).0.remove(&ino);
+    }
+
+    fn set_backlog(&mut self, has_backlog: bool) {
+        lock(&self.0).1 = has_backlog;
+    }
+}
+
+impl Saved {
+    fn attach(&self, rig: Rig, generation: u64) -> Rig {
+        let (inodes, had_backlog) = lock(&self.0).clone();
+        let inodes = inodes.into_values().collect();
+        rig.fs.inherit(Box::new(self.clone()), Inheritance { generation, inodes, had_backlog });
+        rig
+    }
+
+    fn start(&self, generation: u64) -> Rig {
+        self.attach(Rig::with_strict(true), generation)
+    }
+}
+
+fn fsync(rig: &Rig, file: (u64, u64)) -> Result<(), Errno> {
+    let fsync = ask!(rig, fsync(ME, file, false));
+    rig.answer(done());
+    fsync.take()
+}
+
+#[test]
+fn inodes_stay_until_the_kernel_has_forgotten_all_their_lookups() {
+    let saved = Saved::default();
+    let first = saved.start(0);
+    let (ino, forgotten) = (first.file(7), first.file(8));
+    first.file(7);
+    first.fs.forget(forgotten, 1);
+    let second = saved.start(1);
+    assert_eq!(second.fs.object(forgotten), Err(Errno::ESTALE));
+    second.file(7);
+    second.fs.forget(ino, 2);
+    assert_eq!(saved.start(2).fs.object(ino).unwrap().gfid, Gfid([7; 16]));
+    second.fs.forget(ino, 1);
+    assert_eq!(saved.start(2).fs.object(ino), Err(Errno::ESTALE));
+}
+
+#[test]
+fn an_old_descriptor_fails_and_loses_its_pages_after_each_restart() {
+    let saved = Saved::default();
+    let (ino, old) = saved.start(0).open_file(7);
+    for generation in [1, 2] {
+        let rig = saved.start(generation);
+        assert_eq!(rig.notify(), [Notification::Drop(ino, crate::ALL_PAGES)]);
+        let (other, new) = rig.open_file(8);
+        assert_eq!(rig.write(ino, old, 0, b"x").take(), Err(Errno::EIO));
+        assert_eq!(ask!(rig, read_pages(ME, (ino, old), (0, 1))).take(), Err(Errno::EIO));
+        assert_eq!(ask!(rig, fsync(ME, (ino, old), false)).take(), Err(Errno::EIO));
+        assert_eq!(ask!(rig, flush(ME, (ino, old), OWNER)).take(), Err(Errno::EIO));
+        assert!(rig.waiting().is_empty());
+        rig.release(other, new);
+    }
+    saved.start(3).release(ino, old);
+    assert_eq!(saved.start(4).notify(), []);
+}
+
+#[test]
+fn a_new_descriptor_s_fsync_reports_the_writes_that_were_queued() {
+    let saved = Saved::default();
+    let first = saved.start(0);
+    let [synced, lost, evicted] = [7, 8, 9].map(|n| first.open_file(n));
+    first.write(synced.0, synced.1, 0, b"x").take().unwrap();
+    first.answer(FopReply { result: Ok(Answer::Written { count: 1, offset: 0 }), ..done() });
+    assert_eq!(fsync(&first, synced), Ok(()));
+    for (ino, handle) in [lost, evicted] {
+        first.write(ino, handle, 0, b"x").take().unwrap();
+    }
+    saved.start(1);
+    let rig = saved.start(2);
+    rig.fs.forget(evicted.0, 1);
+    for (n, expected) in [(7, Ok(())), (8, Err(Errno::EIO)), (9, Err(Errno::EIO))] {
+        let file = rig.open_file(n);
+        assert_eq!([fsync(&rig, file), fsync(&rig, file)], [expected, Ok(())], "file {n}");
+    }
+}
+
+#[test]
+fn the_first_syncfs_flushes_the_volume_and_fails() {
+    let rig = Saved::default().start(1);
+    let first = ask!(rig, sync_all(ME));
+    assert!(matches!(rig.answer(done()), Fop::SyncFs));
+    assert_eq!((first.take(), ask!(rig, sync_all(ME)).take()), (Err(Errno::EIO), Ok(())));
+}
+
+#[test]
+fn a_lost_backlog_fails_fsync_rename_and_unmounting() {
+    let (saved, (first, top)) = (Saved::default(), super::writeback::private());
+    let first = saved.attach(first, 0);
+    let (file, _) = first.private_file(top, "file");
+    let rig = saved.start(1);
+    assert_eq!(rig.fs.late_failures().count, 1);
+    let synced = ask!(rig, fsync_dir(ME, top, false));
+    rig.answer(done());
+    assert_eq!(synced.take(), Err(Errno::EIO));
+    let found = rig.look_up(top, "file");
+    rig.answer(with(Attr { gfid: rig.fs.object(file).unwrap().gfid, ..attr(2, Kind::File, 0) }));
+    found.take().unwrap();
+    let flags = RenameFlags::from_bits(0).unwrap();
+    assert_eq!(ask!(rig, rename(ME, (top, b"file"), (ROOT, b"good"), flags)).take(), Err(Errno::EIO));
+}
