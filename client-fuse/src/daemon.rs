@@ -2,22 +2,27 @@
 
 use crate::adapter::Mount;
 use crate::cli::MountPlan;
-use crate::kernel_mount::{MountPoint, change_flags};
-use crate::linux::Linux;
+use crate::keeper::{self, Handover, Worker};
+use crate::kernel_mount::{MountPoint, change_flags, is_root, session_config};
+use crate::ledger::SharedLedger;
+use crate::linux::{Jobs, Linux};
 use crate::logging;
 use crate::mount_command::{MountCommand, wait_for_outcome};
 use crate::readahead;
+use crate::restart;
 use crate::shifts::Shifts;
 use crate::waiting::{Reached, wait_for_volume};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_client::open_files;
 use brickfs_client::volume::Volume;
+use brickfs_common::fop::ObjectRef;
 use brickfs_common::writeback::Failures;
 use brickfs_mount::{Fs, TIMEOUT};
+use fuser::{INodeNo, Session};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
 /// A mount that has ended waits this long for an answer to the writes that programs have left.
@@ -62,10 +67,7 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
     if is_background && plan.socket.is_some() {
         plan.socket = std::env::var_os("BRICKFS_MOUNT_SOCKET").map(Into::into).or(plan.socket);
     }
-    let session = logging::start(&plan, is_background).and_then(|()| {
-        open_files::prepare();
-        mount(&plan, &mut command)
-    });
+    let session = logging::start(&plan, is_background).and_then(|()| start(&plan, &mut command));
     let session = session.inspect_err(|error| command.report_failure(error));
     // In the foreground `main` prints the error.
     let log = |error: &anyhow::Error| {
@@ -116,9 +118,33 @@ fn refuse_second_mount(plan: &MountPlan, point: &MountPoint) -> anyhow::Result<(
     Ok(())
 }
 
-fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser::BackgroundSession, Volume, Arc<Fs>)> {
-    let mut point = MountPoint::find(&plan.mountpoint, plan.namespace.as_deref())?;
+/// A mount that answers.
+type Serving = (fuser::BackgroundSession, Volume, Arc<Fs>);
+
+/// As root this returns in a worker (`keeper`). Another user's mount belongs to fuser, and ends with its process.
+fn start(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<Serving> {
+    let point = MountPoint::find(&plan.mountpoint, plan.namespace.as_deref())?;
     refuse_second_mount(plan, &point)?;
+    let worker = is_root().then(|| keeper::fork_workers(command)).transpose()?;
+    open_files::prepare();
+    match &worker {
+        Some(worker @ Worker { handover: Some(handover), .. }) => {
+            resume(plan, point, worker, handover).inspect_err(|error| {
+                tracing::error!("{error:#}");
+                keeper::crash();
+            })
+        }
+        _ => mount(plan, point, worker.as_ref(), command),
+    }
+}
+
+fn mount(
+    plan: &MountPlan,
+    mut point: MountPoint,
+    worker: Option<&Worker>,
+    command: &mut MountCommand,
+) -> anyhow::Result<Serving> {
+    keeper::accept_signals();
     let Reached { volume, source, root } = wait_for_volume(plan, command)?;
     // Another mount command may have been waiting for the same server.
     let lock = plan.is_helper.then(|| point.lock());
@@ -127,30 +153,95 @@ fn mount(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<(fuser:
     // Until here a signal just ends the process. From here on it must unmount.
     let signals = hear_signals()?;
     let (host, jobs) = Linux::new();
-    let fs = Fs::mount(&volume, Arc::new(host), root, plan.consistency);
-    if plan.kernel.writeback {
-        fs.use_writeback();
-    }
-    let shifts = Arc::new(Shifts::new(volume.clone()));
-    let filesystem = Mount::new(fs.clone(), &volume, shifts.clone(), plan);
+    let (fs, shifts, filesystem) = assemble(plan, &volume, host, root);
     let mut kernel = plan.kernel.clone();
     if brickfs_common::snapshot::split_name(&plan.volume).1.is_some() {
         kernel.apply("ro");
     }
-    let session = point.mount(filesystem, &source, &kernel)?;
+    let session = match worker {
+        None => point.mount_as_user(filesystem, &source, &kernel)?,
+        Some(worker) => {
+            let (ledger, nothing) = SharedLedger::inherit(worker.memory, worker.generation);
+            fs.inherit(Box::new(ledger), nothing);
+            point.mount(&worker.device, &source, &kernel)?;
+            shake_hands(worker, filesystem, &point, &volume).inspect_err(|_| point.undo_mount())?
+        }
+    };
     drop(lock);
-    let serve = || -> anyhow::Result<fuser::BackgroundSession> {
-        shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
+    let finish = || -> anyhow::Result<fuser::BackgroundSession> {
         raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
-        let session = session.spawn().context("cannot start the FUSE session")?;
-        jobs.serve(&session.notifier(), plan.consistency)?;
-        obey_signals(signals, point.clone(), &fs)?;
+        let session = serve(plan, session, &shifts, jobs)?;
+        obey_signals(signals, point.clone(), Arc::new(Arc::downgrade(&fs).into()))?;
         command.report_mounted()?;
         Ok(session)
     };
-    let session = serve().inspect_err(|_| point.undo_mount())?;
+    let session = finish().inspect_err(|_| point.undo_mount())?;
     tracing::info!(source, "mounted");
     Ok((session, volume, fs))
+}
+
+/// Completes the FUSE handshake of a new mount, and gives the keeper what later workers need.
+fn shake_hands(
+    worker: &Worker,
+    filesystem: Mount,
+    point: &MountPoint,
+    volume: &Volume,
+) -> anyhow::Result<Session<Mount>> {
+    let (failed, device, map) = ("the FUSE handshake with the kernel failed", worker.device.try_clone()?, volume.map());
+    let init = device.read_init().context(failed)?;
+    let session = device.into_session(filesystem, session_config(), &init, true).context(failed)?;
+    let device_number = point.own_device.clone().unwrap_or_default();
+    worker.hand_over(&Handover {
+        device_number,
+        volume_id: map.id.to_string(),
+        volume_name: map.name.clone(),
+        init,
+    })?;
+    Ok(session)
+}
+
+/// Continues the mount of a worker that has died.
+fn resume(plan: &MountPlan, mut point: MountPoint, worker: &Worker, handover: &Handover) -> anyhow::Result<Serving> {
+    point.own_device = Some(handover.device_number.clone()).filter(|number| !number.is_empty());
+    let (signals, counted) = (hear_signals()?, Arc::new(OnceLock::new()));
+    keeper::accept_signals();
+    obey_signals(signals, point, counted.clone())?;
+    let ((ledger, inheritance), (host, jobs)) = (SharedLedger::inherit(worker.memory, worker.generation), Linux::new());
+    let root = inheritance.inodes.iter().find(|inode| INodeNo(inode.ino) == INodeNo::ROOT);
+    let root = root.context("the mount's root directory is unknown")?.object;
+    restart::drop_old_pages(&worker.device, &inheritance, &host)?;
+    let exit_code = if inheritance.had_backlog { crate::EXIT_MOUNT_FAILURE } else { 0 };
+    let volume = restart::reconnect(plan, handover, &worker.device, exit_code)?;
+    let (fs, shifts, filesystem) = assemble(plan, &volume, host, root);
+    fs.inherit(Box::new(ledger), inheritance);
+    counted.get_or_init(|| Arc::downgrade(&fs));
+    let session = worker.device.try_clone()?.into_session(filesystem, session_config(), &handover.init, false);
+    let session = serve(plan, session.context("cannot continue the FUSE session")?, &shifts, jobs)?;
+    tracing::info!("restarted; files that were open must be opened again");
+    Ok((session, volume, fs))
+}
+
+fn assemble(plan: &MountPlan, volume: &Volume, host: Linux, root: ObjectRef) -> (Arc<Fs>, Arc<Shifts>, Mount) {
+    let fs = Fs::mount(volume, Arc::new(host), root, plan.consistency);
+    if plan.kernel.writeback {
+        fs.use_writeback();
+    }
+    let shifts = Arc::new(Shifts::new(volume.clone()));
+    let filesystem = Mount::new(fs.clone(), volume, shifts.clone(), plan);
+    (fs, shifts, filesystem)
+}
+
+/// Starts the threads that talk to the kernel.
+fn serve(
+    plan: &MountPlan,
+    session: Session<Mount>,
+    shifts: &Shifts,
+    jobs: Jobs,
+) -> anyhow::Result<fuser::BackgroundSession> {
+    shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
+    let session = session.spawn().context("cannot start the FUSE session")?;
+    jobs.serve(&session.notifier(), plan.consistency)?;
+    Ok(session)
 }
 
 /// INIT alone leaves the kernel's readahead at 128 KiB. Asks the mount nothing, for it does not serve yet.
@@ -184,8 +275,7 @@ fn hear_signals() -> anyhow::Result<Signals> {
 }
 
 /// SIGTERM and SIGINT unmount, SIGUSR1 logs how much the mount remembers.
-fn obey_signals(signals: Signals, point: MountPoint, fs: &Arc<Fs>) -> anyhow::Result<()> {
-    let fs = Arc::downgrade(fs);
+fn obey_signals(signals: Signals, point: MountPoint, fs: Arc<OnceLock<Weak<Fs>>>) -> anyhow::Result<()> {
     let Signals { runtime, mut term, mut int, mut usr1 } = signals;
     std::thread::Builder::new().name("brickfs-signals".into()).spawn(move || {
         runtime.block_on(async {
@@ -194,8 +284,9 @@ fn obey_signals(signals: Signals, point: MountPoint, fs: &Arc<Fs>) -> anyhow::Re
                     _ = term.recv() => {}
                     _ = int.recv() => {}
                     _ = usr1.recv() => {
-                        let Some(fs) = fs.upgrade() else { return };
-                        tracing::info!("remembered: {:?}", fs.counts());
+                        if let Some(fs) = fs.get().and_then(Weak::upgrade) {
+                            tracing::info!("remembered: {:?}", fs.counts());
+                        }
                         continue;
                     }
                 }

@@ -2,16 +2,17 @@
 //! subtype out. Who is not root mounts through fusermount3.
 
 use crate::adapter::Mount;
+use crate::device::Device;
 use crate::mount_options::KernelOptions;
 use crate::namespace::Namespace;
 use anyhow::{Context as _, anyhow, ensure};
 use brickfs_client::mount_table::{self, FS_TYPE};
 use fuser::{Config, MountOption, Session, SessionACL};
-use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
+use rustix::fs::{AtFlags, StatxFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
 use std::fs::{File, TryLockError};
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -32,7 +33,7 @@ pub struct MountPoint {
     pub path: PathBuf,
     namespace: Namespace,
     /// The device number of the mount that this process has made here.
-    own_device: Option<String>,
+    pub own_device: Option<String>,
 }
 
 impl MountPoint {
@@ -78,35 +79,24 @@ impl MountPoint {
         mount_table::topmost(&self.namespace.mount_table().ok()?, &self.path).map(|mount| mount.device)
     }
 
-    /// Mounts and completes the FUSE handshake. The kernel shows `source` in its mount table.
-    pub fn mount(
+    /// Mounts through fusermount3 and completes the FUSE handshake. The kernel shows `source` in its mount table.
+    pub fn mount_as_user(
         &mut self,
         filesystem: Mount,
         source: &str,
         options: &KernelOptions,
     ) -> anyhow::Result<Session<Mount>> {
-        let session = self.start_session(filesystem, source, options)?;
+        let mut config = session_config();
+        config.mount_options = fusermount_options(source, options);
+        let session = Session::new(filesystem, &self.path, &config)
+            .with_context(|| format!("cannot mount on {}", self.path.display()))?;
         self.own_device = self.topmost_device();
         Ok(session)
     }
 
-    fn start_session(
-        &self,
-        filesystem: Mount,
-        source: &str,
-        options: &KernelOptions,
-    ) -> anyhow::Result<Session<Mount>> {
-        let failed = || format!("cannot mount on {}", self.path.display());
-        let mut config = Config::default();
-        config.n_threads = Some(FUSE_THREADS);
-        config.clone_fd = true;
-        config.acl = if is_root() { SessionACL::All } else { SessionACL::Owner };
-        if !is_root() {
-            config.mount_options = fusermount_options(source, options);
-            return Session::new(filesystem, &self.path, &config).with_context(failed);
-        }
-        let device = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
-            .context("cannot open /dev/fuse; is the kernel's fuse module loaded?")?;
+    /// Mounts a connection as root. The kernel then waits for the FUSE handshake.
+    pub fn mount(&mut self, device: &Device, source: &str, options: &KernelOptions) -> anyhow::Result<()> {
+        let (failed, device) = (|| format!("cannot mount on {}", self.path.display()), device.as_fd());
         let fixed =
             format!("fd={},rootmode=40000,user_id=0,group_id=0,default_permissions,allow_other", device.as_raw_fd());
         let marker = Vec::from_iter(options.writeback.then(|| WRITEBACK_MARKER.to_owned()));
@@ -117,9 +107,8 @@ impl MountPoint {
         let (source, fs_type) = block_device.as_deref().map_or((source, FS_TYPE), |path| (path, "fuseblk.brickfs"));
         let mount = || Ok(rustix::mount::mount(source, &self.path, fs_type, options.flags, Some(data.as_c_str()))?);
         self.namespace.run(mount).with_context(failed)?;
-        Session::from_fd(filesystem, device, config.acl, config)
-            .inspect_err(|_| self.undo_mount())
-            .context("the FUSE handshake with the kernel failed")
+        self.own_device = self.topmost_device();
+        Ok(())
     }
 
     /// Removes a mount whose start has failed.
@@ -149,7 +138,17 @@ pub fn change_flags(path: &Path, namespace: Option<&Path>, options: &KernelOptio
         .with_context(|| format!("cannot remount {}", path.display()))
 }
 
-fn is_root() -> bool {
+/// How fuser serves a mount of this user.
+pub fn session_config() -> Config {
+    let mut config = Config::default();
+    config.n_threads = Some(FUSE_THREADS);
+    config.clone_fd = true;
+    config.acl = if is_root() { SessionACL::All } else { SessionACL::Owner };
+    config
+}
+
+/// Whether this process can call mount(2) itself.
+pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 

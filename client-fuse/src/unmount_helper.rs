@@ -11,7 +11,9 @@ pub const ARGUMENT: &str = "--finish-writeback";
 
 /// Returns when the mount has delivered its queued changes, and fails if it has ever lost one.
 pub fn finish_writeback(mountpoint: &Path) -> anyhow::Result<()> {
-    match rustix::fs::getxattr(mountpoint, DRAIN_XATTR, &mut [0_u8; 0][..]) {
+    let drain = || rustix::fs::getxattr(mountpoint, DRAIN_XATTR, &mut [0_u8; 0][..]);
+    // The serving process may have died during the wait. The next one knows whether changes were lost.
+    match drain().or_else(|error| if error == Errno::CONNABORTED { drain() } else { Err(error) }) {
         // The mount belongs to another user, or its process is gone.
         Ok(_) | Err(Errno::ACCESS | Errno::NOTCONN | Errno::CONNABORTED) => Ok(()),
         Err(Errno::TIMEDOUT) => {

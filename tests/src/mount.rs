@@ -4,14 +4,14 @@ use crate::at::At as _;
 use crate::eventually::eventually_ok;
 use crate::kernel_mounts;
 use crate::nodes::Place;
-use crate::process::Process;
+use crate::process::{Process, worker_of};
 use crate::run::program;
 use anyhow::{Context as _, bail, ensure};
 use rustix::mount::UnmountFlags;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -92,8 +92,13 @@ impl Mount {
         &self.point
     }
 
-    /// Its `brickfs`.
+    /// The process that serves it. If that is killed, the mount restarts.
     pub fn process(&self) -> anyhow::Result<Process> {
+        Process::open(worker_of(self.child.id()).unwrap_or(self.child.id()))
+    }
+
+    /// The `brickfs` that was started. If that is killed, the mount is dead.
+    pub fn main_process(&self) -> anyhow::Result<Process> {
         Process::open(self.child.id())
     }
 
@@ -104,16 +109,24 @@ impl Mount {
 
     /// SIGKILL of its `brickfs`. What is left of the mount is taken away.
     pub fn kill(mut self) -> anyhow::Result<()> {
+        let worker = self.process();
         self.child.kill()?;
         self.child.wait()?;
+        worker.map_or(Ok(()), |worker| worker.kill())?;
         kernel_mounts::detach_below(&self.point);
         Ok(())
+    }
+
+    /// Waits until `brickfs` has ended by itself.
+    pub fn wait(mut self) -> anyhow::Result<ExitStatus> {
+        ensure!(self.main_process()?.has_ended_within(END_TIMEOUT)?, "brickfs does not end: {}", self.log());
+        Ok(self.child.wait()?)
     }
 
     /// Unmounts as umount(8) does; `brickfs` must then end by itself and without an error.
     pub fn unmount(mut self) -> anyhow::Result<()> {
         rustix::mount::unmount(&self.point, UnmountFlags::NOFOLLOW).at(&self.point)?;
-        ensure!(self.process()?.has_ended_within(END_TIMEOUT)?, "brickfs does not end after its mount");
+        ensure!(self.main_process()?.has_ended_within(END_TIMEOUT)?, "brickfs does not end after its mount");
         let status = self.child.wait()?;
         ensure!(status.success(), "brickfs ended with {status}: {}", self.log());
         Ok(())

@@ -80,11 +80,27 @@ pub fn waits_for_frozen(pid: u32) -> bool {
     })
 }
 
-/// Live processes of a program, such as `brickd`, one of whose arguments lies in `directory`.
+fn live_processes() -> impl Iterator<Item = u32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(|pid| state_of(*pid).is_some())
+}
+
+fn parent_of(pid: u32) -> Option<u32> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("PPid:"))?.trim().parse().ok()
+}
+
+/// The child that serves the mount of a `brickfs`. Release 0.3 and mounts of other users than root have none.
+pub fn worker_of(pid: u32) -> Option<u32> {
+    live_processes().find(|child| parent_of(*child) == Some(pid))
+}
+
+/// Live processes of a program, such as `brickd`, one of whose arguments lies in `directory`. A mount counts once, with its
+/// main process.
 pub fn find_processes(program: &str, directory: &Path) -> Vec<u32> {
-    let Ok(proc) = fs::read_dir("/proc") else { return Vec::new() };
-    let pids = proc.flatten().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-    pids.filter(|pid| state_of(*pid).is_some() && is_process_of(*pid, program, directory)).collect()
+    let line = |pid: u32| fs::read(format!("/proc/{pid}/cmdline")).ok();
+    let is_worker = |pid: u32| program == "brickfs" && parent_of(pid).and_then(line) == line(pid);
+    live_processes().filter(|pid| is_process_of(*pid, program, directory) && !is_worker(*pid)).collect()
 }
 
 fn is_process_of(pid: u32, program: &str, directory: &Path) -> bool {

@@ -69,7 +69,9 @@ fn resolve(path: &Path) -> Option<PathBuf> {
 fn probe(mount: &Entry) -> mpsc::Receiver<Result<(), Errno>> {
     let ((sender, answer), point, device) = (mpsc::channel(), mount.point.clone(), mount.device.clone());
     let ask = move || {
-        let stat = rustix::fs::statx(CWD, &point, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS)?;
+        let stat = || rustix::fs::statx(CWD, &point, AtFlags::STATX_FORCE_SYNC, StatxFlags::BASIC_STATS);
+        // The serving process has died under the request. The mount may restart.
+        let stat = stat().or_else(|error| if error == Errno::CONNABORTED { stat() } else { Err(error) })?;
         (device == format!("{}:{}", stat.stx_dev_major, stat.stx_dev_minor)).then_some(()).ok_or(Errno::NOENT)
     };
     std::thread::spawn(move || sender.send(ask()).ok());

@@ -384,9 +384,11 @@ impl Filesystem for Mount {
         self.shifts.end_request();
     }
 
-    fn fsyncdir(&self, req: &Request, ino: INodeNo, _fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+    fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
         let caller = caller(req);
-        self.run(replies::empty(reply), async move |fs| fs.fsync_dir(caller, ino.0, datasync).await);
+        self.run(replies::empty(reply), async move |fs| {
+            if fs.is_inherited(fh.0) { Err(Errno::EIO) } else { fs.fsync_dir(caller, ino.0, datasync).await }
+        });
     }
 
     fn syncfs(&self, req: &Request, _ino: INodeNo, reply: ReplyEmpty) {
@@ -466,7 +468,7 @@ impl Filesystem for Mount {
         &self,
         req: &Request,
         _ino: INodeNo,
-        _fh: FileHandle,
+        fh: FileHandle,
         _flags: IoctlFlags,
         cmd: u32,
         _in_data: &[u8],
@@ -478,10 +480,12 @@ impl Filesystem for Mount {
             Ok(losses) => reply.ioctl(i32::try_from(losses).unwrap_or(i32::MAX), &[]),
             Err(errno) => reply.error(fuse_errno(errno)),
         };
-        self.run(
-            answer,
-            async move |fs| if is_flush { fs.flush_and_count_losses(caller).await } else { Err(Errno(libc::ENOTTY)) },
-        );
+        self.run(answer, async move |fs| match (fs.is_inherited(fh.0), is_flush) {
+            // Unlike EIO, this tells brickctl that the descriptor will never work again.
+            (true, _) => Err(Errno(libc::ECONNABORTED)),
+            (false, true) => fs.flush_and_count_losses(caller).await,
+            (false, false) => Err(Errno(libc::ENOTTY)),
+        });
     }
 
     fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {

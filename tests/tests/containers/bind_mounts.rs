@@ -54,7 +54,10 @@ fn privileged_and_unprivileged_containers_share_a_volume() {
         must_contain(&beta.inside("mapped", "echo no >>/srv/one")?.stderr, "Permission denied")?;
         eventually_ok("alpha sees beta's file", WITHIN, || {
             must_print(alpha.sh("cd $VOLUME/www; stat -c %u one three; cat three")?, &["0", "100000", "three"])
-        })
+        })?;
+        alpha.signal_mount(Signal::KILL)?;
+        must_print(alpha.inside("part", "cat /srv/three; echo four >/srv/four")?, &["three"])?;
+        must_print(alpha.inside("whole", "cat /data/www/four")?, &["four"])
     });
 }
 
@@ -69,7 +72,7 @@ fn the_hook_refuses_to_start_without_the_volume() {
             ensure!(ran.code != Some(0), "the container started");
             Ok(ran.stderr)
         };
-        alpha.signal_mount(Signal::KILL)?;
+        alpha.kill_mount()?;
         must_contain(&refusal()?, "is missing or does not answer")?;
         alpha.sh("umount -l $VOLUME")?.ok()?;
         must_contain(&refusal()?, "is not on a BrickFS volume")?;

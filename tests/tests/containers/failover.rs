@@ -306,7 +306,30 @@ fn a_container_does_not_outlive_the_processes_that_guard_its_lock() {
         alpha.wait_until_exited(name)?;
         alpha.sh(&format!("brickctl container start {name} --assume-fenced"))?.ok()?;
         ensure!(alpha.layers(name)? == layer, "--assume-fenced made a copy of the layer");
-        alpha.signal_mount(Signal::KILL)?;
+        alpha.kill_mount()?;
         alpha.wait_until_exited(name)
+    });
+}
+
+/// The restarted mount would grant the lock again, but the container's image and layer were opened before.
+#[test]
+fn a_container_ends_when_its_mount_restarts_and_can_be_started_again() {
+    case(LXC, |case| {
+        brickfs_tests::lease::shorten();
+        let world = World::start(case, 1, "rw")?;
+        let alpha = &world.alpha;
+        let containers = [("file", "--format file"), ("dir", "--format dir")];
+        for (name, options) in containers {
+            alpha.launch(name, options)?;
+            alpha.inside(name, "echo kept >/notes; sync /notes /")?.ok()?;
+        }
+        alpha.signal_mount(Signal::KILL)?;
+        containers.iter().try_for_each(|(name, _)| alpha.wait_until_exited(name))?;
+        for (name, _) in containers {
+            alpha.wait_for_state(name, "interrupted")?;
+            alpha.sh(&format!("brickctl container start {name}"))?.ok()?;
+            must_print(alpha.inside(name, "cat /notes")?, &["kept"])?;
+        }
+        Ok(())
     });
 }

@@ -7,7 +7,7 @@ use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::needs::{Need, find_program};
 use brickfs_tests::net::Net;
 use brickfs_tests::nodes::{Nodes, VOLUME, brick_on};
-use brickfs_tests::process::{Process, find_processes};
+use brickfs_tests::process::{Process, find_processes, worker_of};
 use brickfs_tests::run::{Ran, program, run};
 use brickfs_tests::site::Machine;
 use rustix::process::Signal;
@@ -251,9 +251,15 @@ impl Host {
         format!("/proc/{}/root{}", self.namespaces.id(), path.display()).into()
     }
 
-    /// Sends a signal to this host's `brickfs`.
+    /// Sends a signal to the process that serves this host's mount. After SIGKILL the mount restarts.
     pub fn signal_mount(&self, signal: Signal) -> anyhow::Result<()> {
-        Process::open(self.mount.as_ref().context("not mounted")?.id())?.signal(signal)
+        let main = self.mount.as_ref().context("not mounted")?.id();
+        Process::open(worker_of(main).context("no process serves the mount")?)?.signal(signal)
+    }
+
+    /// Leaves this host with a dead mount.
+    pub fn kill_mount(&self) -> anyhow::Result<()> {
+        Process::open(self.mount.as_ref().context("not mounted")?.id())?.kill()
     }
 
     /// The `supervise`, `hold` or `disk` process of a running container.

@@ -25,6 +25,8 @@ mod mounting;
 mod pasted_credentials;
 mod read_ahead;
 mod resource_limits;
+mod restarts;
+mod restarts_under_load;
 mod rings;
 mod server_startup;
 mod shared_trees;

@@ -283,7 +283,7 @@ fn a_mount_in_use_is_busy_and_one_that_is_told_to_end_unmounts() {
         // From the moment when it is mounted.
         for signal in [Signal::TERM, Signal::INT].into_iter().cycle().take(20) {
             let mount = cluster.second_mount("told", &[])?;
-            let process = mount.process()?;
+            let process = mount.main_process()?;
             process.signal(signal)?;
             ensure!(process.has_ended_within(SOON)?, "brickfs does not end after {signal:?}");
             ensure!(kernel_mounts::find(mount.path()).is_none(), "a mount is left after {signal:?}");

@@ -33,7 +33,7 @@ const FORGET_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much a mount remembers of a kind, as it says in its log when asked.
 fn remembered(mount: &Mount, kind: &str) -> anyhow::Result<u64> {
     let before = mount.log().matches("remembered").count();
-    mount.process()?.signal(Signal::USR1)?;
+    mount.main_process()?.signal(Signal::USR1)?;
     let line = eventually_ok("the mount says what it remembers", FORGET_TIMEOUT, || {
         let log = mount.log();
         ensure!(log.matches("remembered").count() > before, "not yet");

@@ -59,7 +59,7 @@ impl Powered {
         std::thread::scope(|scope| {
             scope.spawn(|| operation().ok());
             let reached = eventually("the operation is halfway", PATIENCE, is_halfway);
-            mount.process()?.kill().and(reached)
+            mount.main_process()?.kill().and(reached)
         })?;
         mount.kill()?;
         self.cycle(&[1, 2, 3], Some(frozen))

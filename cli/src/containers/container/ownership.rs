@@ -238,7 +238,9 @@ impl<'a> Owner<'a> {
     /// Asks the volume whether this process is still the owner. If the lease has expired but nobody else has taken the
     /// container, the lock is taken again. Requires that this owner has written a record.
     pub fn confirm(&mut self) -> Standing {
-        match self.relock() {
+        let relocked = self.relock();
+        // Afterwards, because a restarted mount may have granted the lock anew.
+        match volume::check_not_restarted(&self.container.directory).map_err(Into::into).and(relocked) {
             Ok((record, _)) if record.owner != self.token => {
                 Standing::Lost(format!("host {} has taken it over", record.host))
             }

@@ -1,6 +1,6 @@
 //! A container's `state` file: who owns the container, what the owner is doing, and which layer is current.
 
-use super::lock;
+use super::{lock, volume};
 use crate::args::StorageFormat;
 use crate::containers::tree::path_of;
 use anyhow::ensure;
@@ -94,7 +94,9 @@ impl Record {
 
     /// Reads the record from the servers.
     pub fn read_uncached(directory: &File) -> anyhow::Result<Record> {
-        Record::read(&open_uncached(directory)?)
+        let record = open_uncached(directory).map_err(Into::into).and_then(|file| Record::read(&file));
+        volume::check_not_restarted(directory)?;
+        record
     }
 
     /// The current layer of the container in `directory`.

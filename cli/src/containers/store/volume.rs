@@ -2,8 +2,14 @@
 
 use anyhow::Context as _;
 use brickfs_client::mount_table::{self, Entry, FS_TYPE};
+use nix::errno::Errno;
+use std::fs::File;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+
+/// A request that no mount implements, so that it fails with ENOTTY on a descriptor that works.
+const UNKNOWN_IOCTL: nix::libc::Ioctl = 0xBF00;
 
 fn mounts() -> anyhow::Result<Vec<Entry>> {
     let table = std::fs::read("/proc/self/mountinfo").context("cannot read /proc/self/mountinfo")?;
@@ -40,6 +46,17 @@ fn mount_of(path: &Path) -> anyhow::Result<Option<Entry>> {
     let device = format!("{}:{}", rustix::fs::major(number), rustix::fs::minor(number));
     let holding = mounts()?.into_iter().filter(|mount| mount.device == device && path.starts_with(&mount.point));
     Ok(holding.max_by(|one, other| one.point.cmp(&other.point)))
+}
+
+/// Fails with ECONNABORTED if the mount has restarted since `file` was opened, and with ENOTCONN if it is dead. Paths work
+/// again after a restart, but a container's image and layer stay broken. No server is asked.
+#[allow(unsafe_code)]
+pub fn check_not_restarted(file: &File) -> std::io::Result<()> {
+    // SAFETY: the request has no argument.
+    match Errno::result(unsafe { nix::libc::ioctl(file.as_raw_fd(), UNKNOWN_IOCTL, 0) }) {
+        Err(error @ (Errno::ECONNABORTED | Errno::ENOTCONN)) => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Identifies the mount that holds `path`, and thus its caches, among all mounts of all hosts.

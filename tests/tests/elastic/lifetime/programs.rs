@@ -74,7 +74,7 @@ impl Load<'_> {
     pub fn lose_power(&self) -> anyhow::Result<()> {
         self.has_lost_power.store(true, SeqCst);
         self.is_over.store(true, SeqCst);
-        self.mounts.iter().try_for_each(|mount| mount.process()?.kill())
+        self.mounts.iter().try_for_each(|mount| mount.main_process()?.kill())
     }
 
     fn repeat(&self, program: usize, mut step: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {

@@ -1,0 +1,190 @@
+//! The mount's `Ledger`, in memory that the keeper shares with each worker. Only one worker exists at a time.
+//!
+//! The memory is an array of words: a header, and then the records without gaps. A worker can die between any two stores,
+//! so a record becomes valid with its last store, and `inherit` removes what an interrupted move has left.
+
+use anyhow::Context as _;
+use brickfs_common::fop::ObjectRef;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_mount::{Inheritance, InodeRecord, Ledger};
+use rustix::mm::{Advice, MapFlags, ProtFlags};
+use std::collections::HashMap;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Release};
+
+/// The words of the header.
+const COUNT: usize = 0;
+const BACKLOG: usize = 1;
+const HEADER_WORDS: usize = 2;
+const RECORD_WORDS: usize = 5;
+/// The number in a record that is being replaced.
+const NO_INODE: u64 = 0;
+/// The kernel needs more than this for each inode, so the machine's memory limits the number of records.
+const KERNEL_BYTES_PER_INODE: u64 = 512;
+/// Memory is returned in steps of this many words. That is a multiple of every page size.
+const STEP_WORDS: usize = 1 << 15;
+
+/// The shared memory. It is never unmapped, and only the pages in use take memory.
+#[derive(Clone, Copy)]
+pub struct Memory(&'static [AtomicU64]);
+
+impl Memory {
+    /// Memory that later children of this process share.
+    #[allow(unsafe_code)]
+    pub fn new() -> anyhow::Result<Memory> {
+        let system = rustix::system::sysinfo();
+        let records = (system.totalram as u64).saturating_mul(system.mem_unit.into()) / KERNEL_BYTES_PER_INODE;
+        let words = (HEADER_WORDS + records as usize * RECORD_WORDS).next_multiple_of(STEP_WORDS);
+        let (bytes, access) = (words * size_of::<u64>(), ProtFlags::READ | ProtFlags::WRITE);
+        let flags = MapFlags::SHARED | MapFlags::NORESERVE;
+        // SAFETY: the new mapping is aligned, filled with zeros and never unmapped, and all access to it is atomic.
+        unsafe {
+            let start = rustix::mm::mmap_anonymous(std::ptr::null_mut(), bytes, access, flags)
+                .context("cannot map the memory for the inode table")?;
+            // A core dump would allocate all of it.
+            rustix::mm::madvise(start, bytes, Advice::LinuxDontDump).ok();
+            Ok(Memory(std::slice::from_raw_parts(start.cast(), words)))
+        }
+    }
+
+    fn count(self) -> usize {
+        self.0[COUNT].load(Acquire) as usize
+    }
+
+    fn slot(self, slot: usize) -> Option<&'static [AtomicU64]> {
+        self.0.get(HEADER_WORDS + slot * RECORD_WORDS..)?.get(..RECORD_WORDS)
+    }
+
+    fn read(self, slot: usize) -> Option<InodeRecord> {
+        let words = self.slot(slot)?;
+        let [ino, high, low, lookups, rest] = std::array::from_fn(|index| words[index].load(Acquire));
+        let gfid = Gfid((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
+        let object = ObjectRef { gfid, home: SetId(rest as u16) };
+        Some(InodeRecord { ino, object, lookups, opens: (rest >> 32) as u32, marks: (rest >> 16) as u8 })
+    }
+
+    /// Stores the inode number last.
+    fn write(self, slot: usize, InodeRecord { ino, object, lookups, opens, marks }: InodeRecord) {
+        let gfid = u128::from_be_bytes(object.gfid.0);
+        let rest = u64::from(opens) << 32 | u64::from(marks) << 16 | u64::from(object.home.0);
+        let values = [ino, (gfid >> 64) as u64, gfid as u64, lookups, rest];
+        self.slot(slot)
+            .unwrap_or_default()
+            .iter()
+            .zip(values)
+            .rev()
+            .for_each(|(word, value)| word.store(value, Release));
+    }
+
+    /// Fills a slot with the last record. Returns that record's inode, unless the slot was the last one.
+    fn remove(self, slot: usize) -> Option<u64> {
+        let last = self.count().checked_sub(1)?;
+        let moved = self.read(last).filter(|_| slot != last);
+        if let Some(record) = moved {
+            self.slot(slot)?[0].store(NO_INODE, Release);
+            self.write(slot, record);
+        }
+        self.0[COUNT].store(last as u64, Release);
+        moved.map(|record| record.ino)
+    }
+
+    /// Frees the pages well behind the last record.
+    #[allow(unsafe_code)]
+    fn trim(self) {
+        let used = (HEADER_WORDS + self.count() * RECORD_WORDS).next_multiple_of(STEP_WORDS);
+        if let Some(unused) = self.0.get(used..) {
+            // SAFETY: the range is inside the mapping, and its words read as zeros afterwards.
+            unsafe { rustix::mm::madvise(unused.as_ptr().cast_mut().cast(), size_of_val(unused), Advice::LinuxRemove) }
+                .ok();
+        }
+    }
+}
+
+/// A worker's access to the memory.
+pub struct SharedLedger {
+    memory: Memory,
+    /// By inode number.
+    slots: HashMap<u64, u32>,
+}
+
+impl SharedLedger {
+    /// Reads what earlier workers have left.
+    pub fn inherit(memory: Memory, generation: u64) -> (SharedLedger, Inheritance) {
+        let (mut slots, mut inodes) = (HashMap::new(), Vec::new());
+        while let Some(record) = memory.read(inodes.len()).filter(|_| inodes.len() < memory.count()) {
+            if record.ino == NO_INODE || slots.contains_key(&record.ino) {
+                memory.remove(inodes.len());
+            } else {
+                slots.insert(record.ino, inodes.len() as u32);
+                inodes.push(record);
+            }
+        }
+        let had_backlog = memory.0[BACKLOG].load(Acquire) != 0;
+        (SharedLedger { memory, slots }, Inheritance { generation, inodes, had_backlog })
+    }
+}
+
+impl Ledger for SharedLedger {
+    /// An inode that finds no room gives ESTALE after a restart.
+    fn put(&mut self, record: InodeRecord) {
+        let count = self.slots.len();
+        if let Some(slot) = self.slots.get(&record.ino) {
+            self.memory.write(*slot as usize, record);
+        } else if let Some(slot) = self.memory.slot(count).and(u32::try_from(count).ok()) {
+            self.memory.write(count, record);
+            self.memory.0[COUNT].store(count as u64 + 1, Release);
+            self.slots.insert(record.ino, slot);
+        }
+    }
+
+    fn remove(&mut self, ino: u64) {
+        let Some(slot) = self.slots.remove(&ino) else { return };
+        if let Some(moved) = self.memory.remove(slot as usize) {
+            self.slots.insert(moved, slot);
+        }
+        if self.slots.capacity() > STEP_WORDS / RECORD_WORDS && self.slots.len() < self.slots.capacity() / 8 {
+            self.slots.shrink_to(self.slots.len() * 2);
+            self.memory.trim();
+        }
+    }
+
+    fn set_backlog(&mut self, has_backlog: bool) {
+        self.memory.0[BACKLOG].store(has_backlog.into(), Release);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(ino: u64) -> InodeRecord {
+        let object = ObjectRef { gfid: Gfid((u128::from(ino) << 70 | 5).to_be_bytes()), home: SetId(u16::MAX) };
+        InodeRecord { ino, object, lookups: ino + 1, opens: u32::MAX - 1, marks: 9 }
+    }
+
+    fn inherited(memory: Memory) -> Vec<InodeRecord> {
+        let mut inodes = SharedLedger::inherit(memory, 1).1.inodes;
+        inodes.sort_by_key(|inode| inode.ino);
+        inodes
+    }
+
+    #[test]
+    fn records_survive_moves_and_trimming() {
+        let memory = Memory::new().unwrap();
+        let mut ledger = SharedLedger::inherit(memory, 0).0;
+        (1..=100_000).for_each(|ino| ledger.put(record(ino)));
+        (1..=100_000).filter(|ino| ino % 1000 != 0).for_each(|ino| ledger.remove(ino));
+        assert_eq!(inherited(memory), Vec::from_iter((1..=100).map(|n| record(n * 1000))));
+    }
+
+    #[test]
+    fn a_removal_can_be_interrupted() {
+        for half_moved in [InodeRecord { ino: NO_INODE, ..record(3) }, record(3)] {
+            let memory = Memory::new().unwrap();
+            let mut ledger = SharedLedger::inherit(memory, 0).0;
+            (1..=3).for_each(|ino| ledger.put(record(ino)));
+            memory.write(0, half_moved);
+            assert_eq!((inherited(memory), memory.count()), (vec![record(2), record(3)], 2));
+        }
+    }
+}

@@ -1,0 +1,235 @@
+//! A mount restarts by itself when its serving process dies.
+
+use anyhow::{Context as _, ensure};
+use brickfs_tests::case::case;
+use brickfs_tests::cluster::{Cluster, VOLUME};
+use brickfs_tests::eventually::{eventually, eventually_ok};
+use brickfs_tests::locks::{self, Lock};
+use brickfs_tests::mapping::Mapping;
+use brickfs_tests::mount::Mount;
+use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::process::{Process, state_of, worker_of};
+use brickfs_tests::run::{program, run, shell};
+use brickfs_tests::site::{self, Site, errno};
+use brickfs_tests::{kernel_mounts, lease};
+use rustix::fs::{Mode, OFlags};
+use rustix::process::Signal;
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+const SOON: Duration = Duration::from_secs(20);
+const EIO: Option<i32> = Some(libc::EIO);
+
+fn open(path: &Path) -> std::io::Result<File> {
+    File::options().read(true).write(true).create(true).truncate(false).open(path)
+}
+
+fn wait_for_log(mount: &Mount, words: &str, count: usize) -> anyhow::Result<()> {
+    eventually(words, SOON, || mount.log().matches(words).count() >= count).with_context(|| mount.log())
+}
+
+/// Kills the serving process, and waits until the next one serves.
+pub fn restart(mount: &Mount) -> anyhow::Result<()> {
+    let before = mount.log().matches("restarted").count();
+    mount.process()?.kill()?;
+    wait_for_log(mount, "restarted", before + 1)
+}
+
+fn one_brick(dir: &Path, options: &str) -> anyhow::Result<(Cluster, Mount)> {
+    let mut cluster = Cluster::empty(dir)?;
+    cluster.add_started_volume(VOLUME, &[dir.join("brick")])?;
+    let mount = Mount::start(&cluster.socket(), &format!("localhost:/{VOLUME}"), &dir.join("mnt"), &["-o", options])?;
+    Ok((cluster, mount))
+}
+
+/// `restart` ends the serving process and waits for the next.
+fn check_paths_and_descriptors(mount: &Mount, restart: impl Fn() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let (root, bound) = (mount.path(), mount.path().with_extension("bound"));
+    fs::create_dir_all(root.join("a/b/c"))?;
+    fs::write(root.join("a/b/c/file"), "deep")?;
+    shell("mkdir $2 && mount --bind $1/a/b $2", &[&root, &bound])?.ok()?;
+    // Like a working directory, it holds an inode and nothing else.
+    let held = rustix::fs::open(root.join("a/b/c"), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+    let working = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd()));
+    let ino = working.join("file").metadata()?.ino();
+    for round in 0..2 {
+        let append = |name| File::options().append(true).create(true).open(root.join(name));
+        let (mut old, mut listing, directory) = (append("old")?, fs::read_dir(root)?, File::open(root)?);
+        restart()?;
+        ensure!(fs::read(working.join("file"))? == b"deep" && fs::read(bound.join("c/file"))? == b"deep");
+        ensure!(bound.join("c/file").metadata()?.ino() == ino);
+        fs::write(bound.join(format!("new{round}")), "new")?;
+        ensure!(fs::read(working.join(format!("../new{round}")))? == b"new");
+        // One of these would get the old descriptor's number, if numbers began anew.
+        let others = (0..16).map(|_| append("other")).collect::<Result<Vec<_>, _>>()?;
+        ensure!(errno(old.write_all(b"late")) == EIO && errno(old.sync_all()) == EIO);
+        ensure!(errno(locks::set(&old, Lock::Exclusive, (0, 0))) == EIO);
+        ensure!(errno(listing.next().context("an empty listing")?) == EIO && errno(directory.sync_all()) == EIO);
+        ensure!(others[0].metadata()?.len() == 0 && root.join("old").metadata()?.len() == 0);
+    }
+    shell("umount $1 && rm -r $2/*", &[&bound, &root])?.ok().map(drop)
+}
+
+#[test]
+fn bind_mounts_and_working_directories_work_again_and_old_descriptors_fail() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        for options in ["rw", "loose", "gateway", "enable-ino32"] {
+            let mount = cluster.second_mount(options, &["-o", options])?;
+            check_paths_and_descriptors(&mount, || restart(&mount)).context(options)?;
+            mount.unmount()?;
+        }
+        Ok(())
+    });
+}
+
+/// As in a pod. The client is confined, so it cannot ask a server for an inode by its number.
+#[test]
+fn the_first_process_of_a_pid_namespace_restarts_with_a_read_only_bundle_and_obeys_sigterm() {
+    case(&[MOUNT, &[Need::Program("unshare")]].concat(), |case| {
+        let (site, dir) = (Site::start(case, 1, 1)?, case.in_memory()?);
+        let whole = site.mount(&site.add(1, "whole", &[])?, None, "whole")?;
+        fs::create_dir(whole.path().join("part"))?;
+        let (bundle, secret) =
+            (site.bundle(1, "pod", &["--volume", site::VOLUME, "--subdir", "/part"])?, dir.join("secret"));
+        shell("mkdir $2; cp -p $1 $2/bundle; mount --bind -o ro $2 $2", &[&bundle, &secret])?.ok()?;
+        let before = ["unshare", "--pid", "--kill-child"].map(str::to_owned);
+        let option = format!("bundle={}/bundle", secret.display());
+        let mount = Mount::launch(&before, &["-o", &option], None, &dir.join("pod"))?;
+        let first = worker_of(mount.main_process()?.pid()).context("unshare has no child")?;
+        check_paths_and_descriptors(&mount, || {
+            let before = mount.log().matches("restarted").count();
+            Process::open(worker_of(first).context("no worker")?)?.kill()?;
+            wait_for_log(&mount, "restarted", before + 1)
+        })?;
+        Process::open(first)?.signal(Signal::TERM)?;
+        ensure!(mount.wait()?.success() && kernel_mounts::find(&dir.join("pod")).is_none());
+        Ok(())
+    });
+}
+
+#[test]
+fn cached_pages_are_dropped_and_fsync_reports_what_died_with_the_process() {
+    case(MOUNT, |case| {
+        let (cluster, mount) = one_brick(&case.in_memory()?, "rw")?;
+        let [read, mapped, queued, synced] = ["read", "mapped", "queued", "synced"].map(|name| mount.path().join(name));
+        [&read, &mapped, &queued].into_iter().try_for_each(|path| fs::write(path, [1; 8192]))?;
+        let (reader, mapper, writer, syncer) = (open(&read)?, open(&mapped)?, open(&queued)?, open(&synced)?);
+        syncer.write_all_at(b"safe", 0).and_then(|()| syncer.sync_all())?;
+        reader.read_exact_at(&mut [0; 10], 0)?;
+        let mut mapping = Mapping::of(&mapper, 4096, true)?;
+        mapping.set(0, 2);
+        // The first write fetches what later ones need.
+        writer.write_all_at(b"x", 0).and_then(|()| writer.sync_all())?;
+        cluster.brickd()?.signal(Signal::STOP)?;
+        let killed = writer.write_all_at(b"queued", 0).map_err(Into::into).and_then(|()| mount.process()?.kill());
+        cluster.brickd()?.signal(Signal::CONT)?;
+        killed?;
+        wait_for_log(&mount, "restarted", 1)?;
+
+        eventually("the cached page is gone", SOON, || errno(reader.read_at(&mut [0; 10], 0)) == EIO)?;
+        ensure!(errno(mapping.sync()) == EIO && fs::read(&mapped)? == [1; 8192]);
+        let anew = open(&queued)?;
+        ensure!(errno(anew.sync_all()) == EIO, "the loss is not reported");
+        anew.sync_all()?;
+        ensure!(errno(writer.sync_all()) == EIO && errno(writer.sync_all()) == EIO);
+        open(&synced)?.sync_all()?;
+        Ok(())
+    });
+}
+
+#[test]
+fn a_lost_backlog_fails_fsync_the_unmount_helper_and_the_exit_code() {
+    case(MOUNT, |case| {
+        // The new directory stays private to the dead process until its lease ends.
+        lease::shorten_to(Duration::from_secs(6));
+        let (cluster, mount) = one_brick(&case.in_memory()?, "writeback")?;
+        let helper = || run(Command::new(program("brickfs")?).arg("--finish-writeback").arg(mount.path()));
+        fs::create_dir_all(mount.path().join("delivered/sub"))?;
+        helper()?.ok()?;
+        restart(&mount)?;
+        helper()?.ok()?;
+
+        let new = mount.path().join("new");
+        fs::create_dir(&new)?;
+        let directory = File::open(&new)?;
+        cluster.brickd()?.signal(Signal::STOP)?;
+        let made = rustix::fs::mkdirat(&directory, "queued", Mode::RWXU);
+        let killed = mount.process().and_then(|process| process.kill());
+        cluster.brickd()?.signal(Signal::CONT)?;
+        made.map_err(Into::into).and(killed)?;
+        drop(directory);
+        ensure!(errno(File::open(&new)?.sync_all()) == EIO);
+        ensure!(helper()?.refused(32)?.contains("queued changes have failed"));
+        mount.main_process()?.signal(Signal::TERM)?;
+        ensure!(mount.wait()?.code() == Some(32));
+        Ok(())
+    });
+}
+
+#[test]
+fn without_a_server_operations_time_out_and_the_mount_recovers_or_unmounts() {
+    case(MOUNT, |case| {
+        let (mut cluster, mount) = one_brick(&case.in_memory()?, "timeout=1")?;
+        let path = mount.path().join("file");
+        fs::write(&path, "kept")?;
+        cluster.kill_brickd()?;
+        mount.process()?.kill()?;
+        ensure!(errno(fs::read(&path)) == EIO);
+        cluster.start_brickd()?;
+        ensure!(eventually_ok("the mount works", SOON, || Ok(fs::read(&path)?))? == b"kept");
+
+        cluster.kill_brickd()?;
+        mount.process()?.kill()?;
+        mount.main_process()?.signal(Signal::TERM)?;
+        ensure!(mount.wait()?.success() && kernel_mounts::find(path.parent().context("no parent")?).is_none());
+        Ok(())
+    });
+}
+
+#[test]
+fn killing_the_main_process_ends_the_mount() {
+    case(MOUNT, |case| {
+        let (_cluster, mount) = one_brick(&case.in_memory()?, "rw")?;
+        let worker = mount.process()?;
+        mount.main_process()?.kill()?;
+        ensure!(worker.has_ended_within(SOON)?, "the serving process is left");
+        ensure!(errno(fs::read_dir(mount.path())) == Some(libc::ENOTCONN));
+        Ok(())
+    });
+}
+
+/// The mount drops the pages of a locked file when its server is silent, and waits for a page that is being read.
+#[test]
+fn a_process_that_is_killed_while_it_waits_for_its_own_request_is_replaced() {
+    case(&[MOUNT, &[Need::Linux(6, 9)]].concat(), |case| {
+        lease::shorten_to(Duration::from_secs(6));
+        let (cluster, mount) = one_brick(&case.in_memory()?, "strict")?;
+        let path = mount.path().join("file");
+        fs::write(&path, vec![1; 1 << 20])?;
+        let (file, worker) = (open(&path)?, mount.process()?);
+        locks::set(&file, Lock::Exclusive, (0, 0))?;
+        let is_stuck = || {
+            let mut threads = fs::read_dir(format!("/proc/{}/task", worker.pid())).into_iter().flatten().flatten();
+            threads.any(|thread| {
+                fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"brickfs-inval\n")
+                    && thread.file_name().to_str().and_then(|id| state_of(id.parse().ok()?)) == Some('D')
+            })
+        };
+        cluster.brickd()?.signal(Signal::STOP)?;
+        let killed = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::WillNeed)
+            .map_err(Into::into)
+            .and_then(|()| eventually("the invalidation waits", SOON, is_stuck))
+            .and_then(|()| worker.kill());
+        cluster.brickd()?.signal(Signal::CONT)?;
+        killed?;
+        wait_for_log(&mount, "restarted", 1)?;
+        ensure!(mount.log().contains("waits for its own requests") && fs::read(&path)?.len() == 1 << 20);
+        Ok(())
+    });
+}
