@@ -4,6 +4,7 @@ mod activity;
 mod bricks;
 mod client;
 mod containers;
+mod csi;
 mod doctor;
 mod heal;
 mod peer;
@@ -20,6 +21,7 @@ pub use containers::{
     Changes, ContainerArgs, ContainerCommand, DiskArgs, HookArgs, ImageArgs, ImageCommand, Locations, Settings,
     StorageFormat,
 };
+pub use csi::{CsiCommand, CsiManifest};
 pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
 pub use peer::PeerCommand;
@@ -57,7 +59,7 @@ pub struct Global {
     /// Unix socket of the local brickd [default: /run/brickfs/brickd.sock]
     #[arg(long, value_name = "PATH", global = true)]
     pub socket: Option<PathBuf>,
-    /// Connect to a remote node, as a client that was added with --admin
+    /// Connect to a remote node, as a client that was added with --admin or --manage
     #[arg(long = "host", id = "via_host", value_name = "HOST[:PORT]", global = true, conflicts_with = "socket")]
     pub via_host: Option<String>,
     /// Administrator bundle for --host [default: the one installed in /etc/brickfs/clients]
@@ -105,6 +107,9 @@ pub enum Group {
     Image(ImageArgs),
     /// Manage LXC containers that are stored on a volume and can run on any host
     Container(ContainerArgs),
+    /// Give Kubernetes pods shared volumes, through the Container Storage Interface (CSI)
+    #[command(subcommand)]
+    Csi(CsiCommand),
     /// Run a throwaway cluster on this machine
     #[command(subcommand)]
     Playground(PlaygroundCommand),

@@ -17,6 +17,7 @@ const FOREIGN: [&str; 2] = ["target", ".git"];
 const EDGES: &[(&str, &[&str])] = &[
     ("brickfs-common", &[]),
     ("brickfs-packaging", &[]),
+    ("brickfs-csi-proto", &[]),
     ("brickfs-proto", &["brickfs-common"]),
     ("brickfs-host", &["brickfs-common", "brickfs-proto"]),
     ("brickfs-transport", &["brickfs-common", "brickfs-proto"]),
@@ -32,9 +33,9 @@ const EDGES: &[(&str, &[&str])] = &[
         &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport", "brickfs-packaging"],
     ),
     ("brickfs-sim", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-mount", "brickfs-sim-server"]),
-    ("brickfs-cli", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-packaging"]),
+    ("brickfs-cli", &["brickfs-common", "brickfs-proto", "brickfs-csi-proto", "brickfs-client", "brickfs-packaging"]),
     // What tests see of the product is its programs and its wire.
-    ("brickfs-tests", &["brickfs-common", "brickfs-proto"]),
+    ("brickfs-tests", &["brickfs-common", "brickfs-proto", "brickfs-csi-proto"]),
     ("brickfs-benches", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-server"]),
 ];
 
