@@ -7,8 +7,11 @@ use anyhow::Context as _;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_mount::{Inheritance, InodeRecord, Ledger};
+use rustix::fs::MemfdFlags;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
+use rustix::process::{Resource, getrlimit};
 use std::collections::HashMap;
+use std::os::fd::OwnedFd;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Release};
 
@@ -24,6 +27,13 @@ const KERNEL_BYTES_PER_INODE: u64 = 512;
 /// Memory is returned in steps of this many words. That is a multiple of every page size.
 const STEP_WORDS: usize = 1 << 15;
 
+/// With strict overcommit, anonymous memory is charged in full, and a file page by page. `None` if `ulimit -f` forbids the file.
+fn sparse_file(bytes: u64) -> Option<OwnedFd> {
+    let is_allowed = getrlimit(Resource::Fsize).current.is_none_or(|limit| limit >= bytes);
+    let file = rustix::fs::memfd_create("brickfs-inodes", MemfdFlags::CLOEXEC).ok().filter(|_| is_allowed)?;
+    rustix::fs::ftruncate(&file, bytes).ok().map(|()| file)
+}
+
 /// The shared memory. It is never unmapped, and only the pages in use take memory.
 #[derive(Clone, Copy)]
 pub struct Memory(&'static [AtomicU64]);
@@ -36,11 +46,14 @@ impl Memory {
         let records = (system.totalram as u64).saturating_mul(system.mem_unit.into()) / KERNEL_BYTES_PER_INODE;
         let words = (HEADER_WORDS + records as usize * RECORD_WORDS).next_multiple_of(STEP_WORDS);
         let (bytes, access) = (words * size_of::<u64>(), ProtFlags::READ | ProtFlags::WRITE);
-        let flags = MapFlags::SHARED | MapFlags::NORESERVE;
+        let (anywhere, flags) = (std::ptr::null_mut(), MapFlags::SHARED | MapFlags::NORESERVE);
         // SAFETY: the new mapping is aligned, filled with zeros and never unmapped, and all access to it is atomic.
         unsafe {
-            let start = rustix::mm::mmap_anonymous(std::ptr::null_mut(), bytes, access, flags)
-                .context("cannot map the memory for the inode table")?;
+            let start = match sparse_file(bytes as u64) {
+                Some(file) => rustix::mm::mmap(anywhere, bytes, access, flags, file, 0),
+                None => rustix::mm::mmap_anonymous(anywhere, bytes, access, flags),
+            };
+            let start = start.context("cannot map the memory for the inode table")?;
             // A core dump would allocate all of it.
             rustix::mm::madvise(start, bytes, Advice::LinuxDontDump).ok();
             Ok(Memory(std::slice::from_raw_parts(start.cast(), words)))
