@@ -11,7 +11,6 @@ use brickfs_csi_proto::v1::{
 };
 use brickfs_tests::case::Case;
 use brickfs_tests::eventually::{eventually, eventually_ok};
-use brickfs_tests::kernel_mounts;
 use brickfs_tests::nodes::{Nodes, brick_on};
 use brickfs_tests::run::program;
 use brickfs_tests::site::{Site, VOLUME, WITHIN};
@@ -94,7 +93,7 @@ pub fn launch(dir: &Path, role: &str) -> anyhow::Result<Container> {
     let container = Container::start(&mut command(dir, role)?, &dir.join(format!("{role}.log")))?;
     let point = dir.join("mount");
     eventually(&format!("'csi {role}' serves"), WITHIN, || match role {
-        "mount" => kernel_mounts::find(&point).is_some() && rustix::fs::statvfs(&point).is_ok(),
+        "mount" => rustix::fs::statfs(&point).is_ok_and(|found| found.f_type == libc::FUSE_SUPER_MAGIC),
         _ => UnixStream::connect(dir.join(format!("{role}.sock"))).is_ok(),
     })?;
     Ok(container)
