@@ -14,11 +14,14 @@ SOAK_ROUNDS ?= 10
 LIFETIME_SECONDS ?= 7200
 SIM_SEEDS ?= 10000
 
-# A directory with programs that 'make install' and 'make deb' take instead of building the release.
+# A directory with programs that install, deb, image and kubernetes-test take instead of building them.
 INSTALL_FROM ?=
 # Where 'make deb' puts the packages, and further options for cargo-deb, such as --fast or --deb-revision 2.
 DEB_DIR ?= target/debian
 DEB_FLAGS ?=
+# The name of the image that 'make image' builds for Kubernetes, and its archive.
+IMAGE ?= brickfs:$(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+IMAGE_ARCHIVE ?= target/brickfs-image.tar
 
 # PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables mkfs.erofs:erofs-utils mkfs.ext4:e2fsprogs
@@ -28,6 +31,9 @@ TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.
   mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap smbclient:smbclient nfs-ls:libnfs-utils
 # The NFS and SMB servers, which are unpacked instead of installed.
 GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin
+# What 'make kubernetes-test' runs, from conda-forge and from Debian. All of it is unpacked into target/tools.
+KUBERNETES_CONDA := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 etcd grpcurl
+KUBERNETES_DEBIAN := containerd runc busybox-static
 
 # The test runner, and the POSIX test suites that 'make test' runs.
 NEXTEST_VERSION := 0.9.143
@@ -56,7 +62,7 @@ NOT_RUN := $(NOT_TESTED) --exclude brickfs-sim --exclude brickfs-sim-server
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps downloads tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak lifetime upgrade-test deb install uninstall clean
+.PHONY: help run-deps deps downloads tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak lifetime upgrade-test kubernetes-test image deb install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -75,11 +81,13 @@ help:
 	@echo "make soak      run the tests at full length SOAK_ROUNDS (10) times, then the fuzzers; with AREA or TEST, only those tests"
 	@echo "make lifetime  run the lifetime test for LIFETIME_SECONDS (7,200) with a random seed (as root)"
 	@echo "make upgrade-test  build the previous release from git history and upgrade a cluster from it (as root)"
+	@echo "make kubernetes-test  run the image and the manifests under a real kubelet (as root; needs micromamba and cgroup v1)"
 	@echo "make sim       SIM_SEEDS (10,000) simulated histories of a whole volume, as many of one set, and the scripts at full length"
 	@echo "make fuzz      run each fuzzer for FUZZ_SECONDS (600)"
 	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
 	@echo "make tools     build pjdfstest, fsx, cargo-deb and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
 	@echo "make deb       build the server, client and CLI packages for Debian into $(DEB_DIR)"
+	@echo "make image     build the container image IMAGE for Kubernetes into $(IMAGE_ARCHIVE)"
 	@echo "make install   programs to DESTDIR/PREFIX/bin, manual to DESTDIR/PREFIX/share/doc, mount helpers to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
 
@@ -296,6 +304,26 @@ $(PREVIOUS_DIR)/bin:
 
 upgrade-test: root deps tools $(PREVIOUS_DIR)/bin
 	BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/$(PREVIOUS_DIR)/bin" AREA=replication TEST=upgraded_with_a_rollback tests/run.sh
+
+# Debian's containerd would start a service on this machine, so it is unpacked.
+$(TOOLS)/kubernetes:
+	@command -v micromamba >/dev/null || { echo "install micromamba, which fetches Kubernetes from conda-forge" >&2; exit 1; }
+	@echo "unpacking: $(KUBERNETES_CONDA) $(KUBERNETES_DEBIAN) (in $@)"
+	@rm -rf $@.new && micromamba create --yes --quiet --prefix "$(CURDIR)/$@.new" --override-channels --channel conda-forge \
+	  $(KUBERNETES_CONDA)
+	@set -e; mkdir $@.new/debian; cd $@.new/debian; apt-get update -qq; \
+	apt-get download -qq -o APT::Sandbox::User=root $(KUBERNETES_DEBIAN); \
+	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done
+	@mv $@.new $@
+
+kubernetes-test: root $(TOOLS)/kubernetes $(if $(INSTALL_FROM),,build)
+	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,ip:iproute2 openssl:openssl pgrep:procps); \
+	[ -z "$$missing" ] || { echo "installing:$$missing"; apt-get update -qq && $(APT_INSTALL) $$missing; }
+	$(MAKE) image INSTALL_FROM="$(or $(INSTALL_FROM),target/debug)" IMAGE=localhost/brickfs:test IMAGE_ARCHIVE=target/kubernetes/image.tar
+	tests/kubernetes/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/kubernetes target/kubernetes/image.tar target/kubernetes/logs
+
+image: $(if $(INSTALL_FROM),,release)
+	deploy/kubernetes/image.sh "$(IMAGE)" "$(IMAGE_ARCHIVE)" $(foreach binary,brickctl brickfs,"$(or $(INSTALL_FROM),target/release)/$(binary)")
 
 # packaging/Cargo.toml defines the packages. cargo-deb takes their files from a temporary target directory.
 deb: deb-tools $(if $(INSTALL_FROM),,release)
