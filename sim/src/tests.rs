@@ -158,7 +158,7 @@ fn mistakes_with_queued_changes_are_found() {
 }
 
 #[test]
-fn a_reply_before_the_backups_have_the_effect_is_found() {
+fn soak_a_reply_before_the_backups_have_the_effect_is_found() {
     assert_found(Mistake::RepliesEarly, "acknowledged data is lost");
 }
 

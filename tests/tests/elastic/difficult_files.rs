@@ -121,7 +121,7 @@ fn a_removal_finds_the_file_system_that_can_store_a_file() {
 }
 
 #[test]
-fn a_path_far_longer_than_path_max_moves() {
+fn soak_a_path_far_longer_than_path_max_moves() {
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 2, 1, 1)?;
         let (mount, name, depth) = (pool.mount("m")?, "d".repeat(255), 1100);

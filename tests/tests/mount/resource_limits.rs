@@ -44,7 +44,7 @@ fn remembered(mount: &Mount, kind: &str) -> anyhow::Result<u64> {
 }
 
 #[test]
-fn a_million_files_are_walked_and_forgotten() {
+fn soak_a_million_files_are_walked_and_forgotten() {
     case(MOUNT, |case| {
         let directories = if is_soak() { 1000 } else { 30 };
         let files = (directories * DIRECTORY) as u64;
@@ -109,7 +109,7 @@ const SLACK_KIB: u64 = 16 * MIB;
 const SLACK_DESCRIPTORS: usize = 256;
 
 #[test]
-fn operations_of_every_kind_leave_nothing_behind() {
+fn soak_operations_of_every_kind_leave_nothing_behind() {
     case(MOUNT, |case| {
         let count: u64 = match std::env::var("BRICKFS_OPERATIONS").ok().and_then(|count| count.parse().ok()) {
             Some(count) => count,

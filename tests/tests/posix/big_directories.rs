@@ -82,7 +82,7 @@ fn fill(directory: &Path) -> anyhow::Result<()> {
 }
 
 #[test]
-fn a_directory_of_a_hundred_thousand_names_is_listed_exactly() {
+fn soak_a_directory_of_a_hundred_thousand_names_is_listed_exactly() {
     case(MOUNT, |case| {
         let (mut cluster, entries) = (Cluster::in_memory(case)?, entries());
         let directory = cluster.mount().join("big");

@@ -143,7 +143,7 @@ fn sqlite_keeps_every_transaction_of_processes_on_two_mounts() {
 }
 
 #[test]
-fn sqlite_undoes_what_died_on_the_other_mount() {
+fn soak_sqlite_undoes_what_died_on_the_other_mount() {
     case(SQLITE, |case| sqlite_on_two_mounts(case, 0, true));
 }
 
@@ -308,7 +308,7 @@ const STRESSORS_LEFT_OUT: [(&str, &str); 8] = [
 ];
 
 #[test]
-fn stress_ng_finds_nothing_wrong() {
+fn soak_stress_ng_finds_nothing_wrong() {
     case(STRESS_NG, |case| {
         let cluster = Cluster::in_memory(case)?;
         let dir = cluster.mount().join("stress");

@@ -26,7 +26,7 @@ fn git(dir: &Path, args: &[&str]) -> anyhow::Result<Ran> {
 }
 
 #[test]
-fn a_git_clone_is_whole_and_can_be_worked_in() {
+fn soak_a_git_clone_is_whole_and_can_be_worked_in() {
     case(GIT, |case| {
         let project = project_dir();
         let cluster = Cluster::on_disk(case)?;
@@ -63,7 +63,7 @@ fn cargo(dir: &Path, args: &[&str]) -> anyhow::Result<Ran> {
 }
 
 #[test]
-fn a_crate_is_built_and_run_on_a_mount() {
+fn soak_a_crate_is_built_and_run_on_a_mount() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let dir = cluster.mount().join("crate");

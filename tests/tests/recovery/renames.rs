@@ -129,7 +129,7 @@ fn lock(watched: &Watched) -> std::sync::MutexGuard<'_, (PathBuf, Option<PathBuf
 }
 
 #[test]
-fn a_hundred_thousand_renames_across_bricks_survive_sigkill() {
+fn soak_a_hundred_thousand_renames_across_bricks_survive_sigkill() {
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
         let root = cluster.mount().to_owned();
