@@ -23,7 +23,7 @@ const RECORD_WORDS: usize = 5;
 /// The number in a record that is being replaced.
 const NO_INODE: u64 = 0;
 /// The kernel needs more than this for each inode, so the machine's memory limits the number of records.
-const KERNEL_BYTES_PER_INODE: u64 = 512;
+const KERNEL_BYTES_PER_INODE: usize = 512;
 /// Memory is returned in steps of this many words. That is a multiple of every page size.
 const STEP_WORDS: usize = 1 << 15;
 
@@ -43,8 +43,8 @@ impl Memory {
     #[allow(unsafe_code)]
     pub fn new() -> anyhow::Result<Memory> {
         let system = rustix::system::sysinfo();
-        let records = (system.totalram as u64).saturating_mul(system.mem_unit.into()) / KERNEL_BYTES_PER_INODE;
-        let words = (HEADER_WORDS + records as usize * RECORD_WORDS).next_multiple_of(STEP_WORDS);
+        let records = system.totalram as usize / KERNEL_BYTES_PER_INODE * system.mem_unit as usize;
+        let words = (HEADER_WORDS + records * RECORD_WORDS).next_multiple_of(STEP_WORDS);
         let (bytes, access) = (words * size_of::<u64>(), ProtFlags::READ | ProtFlags::WRITE);
         let (anywhere, flags) = (std::ptr::null_mut(), MapFlags::SHARED | MapFlags::NORESERVE);
         // SAFETY: the new mapping is aligned, filled with zeros and never unmapped, and all access to it is atomic.
