@@ -219,6 +219,7 @@ impl PosixStore {
         if let Some(acl) = &object.access_acl {
             fs::fsetxattr(&fd, ACCESS_ACL, acl).map_err(errno)?;
         }
+        super::times::set_initial(&fd, meta.btime)?;
         if place.name.is_empty() {
             unnamed::make_orphan(self, meta.gfid)?;
         } else {
@@ -235,6 +236,8 @@ impl PosixStore {
         unless(fs::symlinkat(&self.handles, path.as_str(), &object.target[..]), Sys::EXIST)?;
         chown_at(&self.handles, &path, object.uid, object.gid)?;
         let full = proc_path(&self.handles, path.as_bytes());
+        let created = timespec(Some(meta.btime));
+        fs::lutimens(&full[..], &Timestamps { last_access: created, last_modification: created }).map_err(errno)?;
         fs::lsetxattr(full, META_XATTR, &self.stored_meta(meta)).map_err(errno)?;
         self.link_handle(&path, place, meta.gfid)
     }
