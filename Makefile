@@ -7,6 +7,7 @@ SHARE = $(DESTDIR)$(PREFIX)/share
 CARGO ?= cargo
 BINARIES := brickd brickfs brickctl
 HELPERS := mount.brickfs umount.fuse.brickfs
+UNITS := brickd.service brickfs-mirror@.service
 PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
 # mount(8) looks for brickfs in these directories only.
 MOUNT_PATH := /usr/sbin /usr/bin /sbin /bin
@@ -336,7 +337,7 @@ deb: deb-tools $(if $(INSTALL_FROM),,release)
 	  "$(or $(INSTALL_FROM),target/release)/$$binary" --write-manual "$$stage/share"; \
 	done; \
 	gzip -9nr "$$stage/share/man"; \
-	sed 's|@BINDIR@|/usr/bin|' deploy/systemd/brickd.service > "$$stage/brickd.service"; \
+	for unit in $(UNITS); do sed 's|@BINDIR@|/usr/bin|' deploy/systemd/$$unit > "$$stage/$$unit"; done; \
 	for file in deploy/lxc/*.conf; do sed 's|/usr/local/share/|/usr/share/|' "$$file" > "$$stage/lxc/$${file##*/}"; done; \
 	for variant in server client cli; do \
 	  CARGO_TARGET_DIR="$$target" $(TOOLS)/bin/cargo-deb -p brickfs-packaging --variant $$variant --no-build --no-dbgsym \
@@ -352,7 +353,7 @@ install: $(if $(INSTALL_FROM),,release)
 	case " $(MOUNT_PATH) " in *" $(PREFIX)/bin "*) ;; *) \
 	  install -d "$(DESTDIR)/usr/bin" && ln -sf "$(PREFIX)/bin/brickfs" "$(DESTDIR)/usr/bin/brickfs" ;; esac
 	install -d "$(DESTDIR)/etc/systemd/system"
-	sed 's|@BINDIR@|$(PREFIX)/bin|' deploy/systemd/brickd.service > "$(DESTDIR)/etc/systemd/system/brickd.service"
+	for unit in $(UNITS); do sed 's|@BINDIR@|$(PREFIX)/bin|' deploy/systemd/$$unit > "$(DESTDIR)/etc/systemd/system/$$unit" || exit 1; done
 	install -d "$(DESTDIR)$(LXC_FILES)"
 	install -m 0755 deploy/lxc/*.sh "$(DESTDIR)$(LXC_FILES)/"
 	for snippet in deploy/lxc/*.conf; do \
@@ -369,7 +370,7 @@ uninstall:
 	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana" "$(SHARE)/brickfs/export"
 	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
-	rm -f $(HELPERS:%="$(DESTDIR)/sbin/%") "$(DESTDIR)/etc/systemd/system/brickd.service"
+	rm -f $(HELPERS:%="$(DESTDIR)/sbin/%") $(UNITS:%="$(DESTDIR)/etc/systemd/system/%")
 	for file in deploy/lxc/*; do rm -f "$(DESTDIR)$(LXC_FILES)/$${file##*/}"; done
 
 clean:

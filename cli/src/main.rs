@@ -13,8 +13,10 @@ mod doctor;
 mod door;
 mod gluster;
 mod heal_text;
+mod interrupts;
 mod manual;
 mod members;
+mod mirror;
 mod output;
 mod path_text;
 mod playground;
@@ -70,6 +72,7 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
     match &args.group {
         Group::Volume(command) => cmd::volume::run(&args.global, command),
         Group::Snapshot(command) => cmd::snapshot::run(&args.global, command),
+        Group::Mirror(command) => mirror::run(&args.global, command),
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),

@@ -126,6 +126,13 @@ groups:
         annotations:
           summary: "Volume {{ $labels.volume }} has no snapshot from the last two intervals of its schedule"
           description: "'brickctl snapshot list {{ $labels.volume }}' shows why the last attempt failed."
+      - alert: BrickfsMirrorOverdue
+        expr: max by (volume, mirror) (brickfs_mirror_age_seconds > 2 * (brickfs_mirror_interval_seconds > 0))
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last good copy of a mirror from or to volume {{ $labels.volume }} is older than two intervals"
+          description: "'brickctl mirror status' on the mirror's host shows the last error."
       - alert: BrickfsBrickNearlyFull
         expr: (brickfs_brick_free_bytes - brickfs_brick_reserve_bytes) / (brickfs_brick_total_bytes > 0) < 0.1
         for: 10m

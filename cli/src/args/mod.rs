@@ -7,6 +7,7 @@ mod containers;
 mod csi;
 mod doctor;
 mod heal;
+mod mirror;
 mod peer;
 mod playground;
 mod quota;
@@ -24,6 +25,7 @@ pub use containers::{
 pub use csi::{CsiCommand, CsiManifest};
 pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
+pub use mirror::{MirrorCommand, MirrorEnds, MirrorRun};
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
 pub use quota::{Quota, QuotaCommand};
@@ -92,6 +94,9 @@ pub enum Group {
     /// Take, list, schedule and restore snapshots of volumes
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    /// Keep a copy of a volume at a second site
+    #[command(subcommand)]
+    Mirror(MirrorCommand),
     /// Inspect the cluster; back up and restore its configuration
     #[command(subcommand)]
     Cluster(ClusterCommand),

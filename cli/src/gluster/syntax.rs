@@ -38,7 +38,7 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
         ["volume", "quota", name, action, ref rest @ ..] => {
             [vec!["volume", "quota", name], translate_quota(action, rest, &mut options)?].concat()
         }
-        ["volume", "geo-replication", ..] => return Err(missing("geo-replication")),
+        ["volume", "geo-replication", ..] => return Err("use 'brickctl mirror' instead: see docs/mirror.md".into()),
         ["volume", "clear-locks", ..] => {
             return Err("a lock ends with its mount's lease: 'brickctl volume locks VOLUME' shows the holders".into());
         }
@@ -97,10 +97,6 @@ fn translate_bitrot<'a>(words: &[&'a str]) -> Result<Vec<&'a str>, &'static str>
         [_, "signing-time" | "signer-threads", ..] => return Err("there is no signer: each write gets its checksums"),
         _ => return Err(BITROT),
     })
-}
-
-fn missing(feature: &str) -> String {
-    format!("BrickFS has no {feature}: see docs/limits.md")
 }
 
 fn translate_option(option: &str) -> Result<String, &'static str> {

@@ -5,6 +5,7 @@
 
 pub mod drained;
 pub mod healing;
+pub mod mirror;
 pub mod report;
 pub mod schedule;
 pub mod serving;

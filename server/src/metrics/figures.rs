@@ -176,4 +176,17 @@ pub struct SnapshotFigures {
     pub interval_s: Option<u64>,
     /// Why the last attempt has failed, if it has.
     pub failure: Option<String>,
+    /// The mirrors of which it is the source or the target.
+    pub mirrors: Vec<MirrorFigures>,
+}
+
+/// A mirror, as the names of its snapshots show it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct MirrorFigures {
+    /// The end of those names.
+    pub pair: String,
+    /// The age of the last good copy.
+    pub age_s: u64,
+    /// The time between its cycles, or 0.
+    pub interval_s: u64,
 }

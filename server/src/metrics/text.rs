@@ -201,7 +201,16 @@ impl Text<'_> {
         let help = "The shortest interval of the snapshot schedule, or 0.";
         self.gauges("snapshot_interval_seconds", help, volumes, |it| it.interval_s.unwrap_or(0))?;
         let having: Vec<_> = volumes.iter().filter(|(_, it)| it.age_s.is_some()).cloned().collect();
-        self.gauges("snapshot_age_seconds", "Age of the newest usable snapshot.", &having, |it| it.age_s.unwrap_or(0))
+        self.gauges("snapshot_age_seconds", "Age of the newest usable snapshot.", &having, |it| it.age_s.unwrap_or(0))?;
+        let mut mirrors = Vec::new();
+        for (labels, figures) in volumes {
+            let labelled = |pair: &String| [&labels[..], &[("mirror", pair.clone())]].concat();
+            mirrors.extend(figures.mirrors.iter().map(|it| (labelled(&it.pair), it)));
+        }
+        self.gauges("mirror_age_seconds", "Age of a mirror's last good copy.", &mirrors, |it| it.age_s)?;
+        self.gauges("mirror_interval_seconds", "The time between a mirror's cycles, or 0.", &mirrors, |it| {
+            it.interval_s
+        })
     }
 
     fn bricks(&mut self, bricks: &[(Labels, &BrickFigures)]) -> fmt::Result {

@@ -17,6 +17,7 @@ mod inodes;
 mod lifetime;
 mod long_comparisons;
 mod many_bricks;
+mod mirror;
 mod open_files;
 mod page_cache;
 mod playground;

@@ -9,12 +9,11 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::{VOLUME, brick_on};
 use brickfs_tests::postgres::Postgres;
-use brickfs_tests::run::{programs_dir, project_dir, shell};
+use brickfs_tests::run::{programs_dir, shell};
 use brickfs_tests::scrub::Scrub;
 use brickfs_tests::site::{self, Site, errno};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use std::fs;
-use std::path::Path;
 use std::time::Instant;
 
 const DISKS: [Need; 5] = [Need::Root, Need::Fuse, Need::Loop, Need::Program("mkfs.xfs"), Need::Program("mkfs.btrfs")];
@@ -77,7 +76,7 @@ fn snapshot_pgbench(kind: Kind) {
 }
 
 #[test]
-fn postgresql_under_pgbench_is_snapshotted_on_xfs() {
+fn soak_postgresql_under_pgbench_is_snapshotted_on_xfs() {
     snapshot_pgbench(Kind::Xfs);
 }
 
@@ -288,46 +287,6 @@ fn a_client_has_the_same_rights_to_a_snapshot_as_to_its_volume() {
         }
         // A mount that names no volume does not take the snapshot for a second one.
         site.mount(&all, None, "unnamed")?.unmount().and(mount.unmount())
-    });
-}
-
-/// Runs the script of the manual's section on off-site copies. The stand-ins give its commands the test's sockets.
-fn copy_off_site(pool: &Pool, remote: &Pool, target: &Path, name: &str) -> anyhow::Result<()> {
-    let manual = fs::read_to_string(project_dir().join("docs/snapshots.md"))?;
-    let section = manual.split_once("## An off-site copy").context("no such section")?.1;
-    let script = section.split("```").nth(1).and_then(|block| block.strip_prefix("sh")).context("no script")?;
-    let script = script
-        .replace("/mnt/frozen", "$3/frozen")
-        .replace("backup:/mnt/offsite", "$4")
-        .replace("$(date +%Y%m%d)", name);
-    let stand_ins = format!(
-        r#"PATH="$5:$PATH" here="$1" there="$2"
-        brickctl() {{ command brickctl --socket "$here" "$@"; }}
-        mount() {{ brickfs --socket "$here" "$3" "$4"; }}
-        ssh() {{ shift 2; command brickctl --socket "$there" "$1" "$2" {VOLUME} "$4"; }}"#
-    );
-    let (here, there) = (pool.nodes.socket(1), remote.nodes.socket(1));
-    shell(&(stand_ins + &script), &[&here, &there, &pool.dir, &target, &programs_dir()?])?.ok().map(drop)
-}
-
-#[test]
-fn the_recipe_of_the_manual_makes_an_off_site_copy() {
-    case(&[&DISKS[..], &[Need::Program("rsync")]].concat(), |case| {
-        let start = || {
-            let dir = case.in_memory()?;
-            LoopFs::make(&dir, "disk-0", Kind::Xfs, 1_024)?;
-            Pool::start_in(dir, 1, 1, (1, 1))
-        };
-        let (pool, remote) = (start()?, start()?);
-        let (mount, target): (Mount, Mount) = (pool.mount("mount")?, remote.mount("mount")?);
-        make_tree(mount.path())?;
-        let first = Tree::of(mount.path(), Detail::Everything)?;
-        copy_off_site(&pool, &remote, target.path(), "1")?;
-        change_tree(mount.path())?;
-        copy_off_site(&pool, &remote, target.path(), "2")?;
-        first.must_equal(&remote.tree_of_snapshot("offsite-1")?)?;
-        pool.tree()?.must_equal(&remote.tree_of_snapshot("offsite-2")?)?;
-        mount.unmount().and(target.unmount())
     });
 }
 

@@ -67,3 +67,15 @@ tests:
       - expr: count(ALERTS{alertname="BrickfsQuotaNearlyFull",alertstate="firing"})
         eval_time: 1m
         exp_samples: [{labels: "{}", value: 1}]
+  - interval: 1m
+    input_series:
+      - {series: 'brickfs_mirror_age_seconds{instance="a",volume="v",mirror="late"}', values: 0+60x30}
+      - {series: 'brickfs_mirror_interval_seconds{instance="a",volume="v",mirror="late"}', values: 300+0x30}
+      - {series: 'brickfs_mirror_age_seconds{instance="a",volume="v",mirror="once"}', values: 0+60x30}
+      - {series: 'brickfs_mirror_interval_seconds{instance="a",volume="v",mirror="once"}', values: 0+0x30}
+    promql_expr_test:
+      - expr: count by (mirror) (ALERTS{alertname="BrickfsMirrorOverdue",alertstate="firing"})
+        eval_time: 25m
+      - expr: count by (mirror) (ALERTS{alertname="BrickfsMirrorOverdue",alertstate="firing"})
+        eval_time: 26m
+        exp_samples: [{labels: '{mirror="late"}', value: 1}]

@@ -163,6 +163,17 @@ fn promtool_accepts_the_metrics_and_the_rules_and_dashboard_use_only_those() {
         watched.grow()?;
         wait_for(&watched, 1, ("brickfs_rebalance_moved_files", ""), |files| files > Some(0.0))?;
         check_quota_and_schedule(&watched, mount.path())?;
+        watched.volume.nodes.make_volume_over(1, "copy", 1, &[dir.join("copy")])?;
+        let state = dir.join("mirror").display().to_string();
+        watched
+            .volume
+            .nodes
+            .brickctl(1, &["mirror", "run", VOLUME, "localhost:/copy", "--copy", "--state-dir", &state])?
+            .ok()?;
+        for volume in [VOLUME, "copy"] {
+            let labels = format!("volume=\"{volume}\"");
+            wait_for(&watched, 1, ("brickfs_mirror_age_seconds", &labels), |age| age.is_some_and(|age| age < 120.0))?;
+        }
         let bundle = dir.join("web.bundle").display().to_string();
         watched.volume.nodes.brickctl(1, &["client", "add", "web", "--out", &bundle])?.ok()?;
         watched.volume.nodes.kill(2)?;

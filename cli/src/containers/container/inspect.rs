@@ -8,7 +8,7 @@ use crate::containers::kernel::process::{own_command, wait_until_readable};
 use crate::containers::kernel::{mount, overlay};
 use crate::containers::store::record::{Phase, Record};
 use crate::containers::store::{Store, volume};
-use crate::containers::tree::{Progress, catch_interrupts};
+use crate::containers::tree::Progress;
 use anyhow::{Context as _, bail, ensure};
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
@@ -46,7 +46,7 @@ pub fn mount(store: &Store, container: &Container, directory: &Path) -> anyhow::
 
 /// The background process. It detaches the view when it is terminated or has lost the container.
 pub fn expose(store: &Store, container: &Container, directory: &Path) -> anyhow::Result<()> {
-    catch_interrupts()?;
+    crate::interrupts::catch()?;
     if volume::is_in_snapshot(&store.root)? {
         let record = Record::read_uncached(&container.directory).context("cannot read its state")?;
         ensure!(record.phase != Phase::Deleting, "it is partly deleted in this snapshot; use an earlier one");

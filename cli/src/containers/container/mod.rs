@@ -22,7 +22,6 @@ use crate::containers::format::disk;
 use crate::containers::images::{self, NewImage};
 use crate::containers::lxc::Lxc;
 use crate::containers::store::{self, Store};
-use crate::containers::tree::catch_interrupts;
 use crate::output::{confirm_on_terminal, print_done};
 use catalogue::Container;
 use create::Origin;
@@ -37,19 +36,19 @@ pub fn run(global: &Global, args: &ContainerArgs) -> anyhow::Result<Outcome> {
     match &args.command {
         ContainerCommand::Create { name, image, settings } => {
             let (store, lxc) = open()?;
-            catch_interrupts()?;
+            crate::interrupts::catch()?;
             create::create(&store, &lxc, name, Origin::Image(image), settings)?;
             listing::print_new(global, &store, name)?;
         }
         ContainerCommand::Clone { source, name, settings } => {
             let (store, lxc) = open()?;
-            catch_interrupts()?;
+            crate::interrupts::catch()?;
             create::create(&store, &lxc, name, Origin::Container(&Container::open(&store, source)?), settings)?;
             listing::print_new(global, &store, name)?;
         }
         ContainerCommand::Commit { name, image, format } => {
             let store = open_store()?;
-            catch_interrupts()?;
+            crate::interrupts::catch()?;
             let image = NewImage { store: &store, name: image, format: format.format };
             images::print_new(global, &image, create::commit(&Container::open(&store, name)?, &image)?)?;
         }
@@ -62,7 +61,7 @@ pub fn run(global: &Global, args: &ContainerArgs) -> anyhow::Result<Outcome> {
         }
         ContainerCommand::Convert { name, size } => {
             let store = open_store()?;
-            catch_interrupts()?;
+            crate::interrupts::catch()?;
             print_done(global, &change::convert(&store, &Container::open(&store, name)?, *size)?)?;
         }
         ContainerCommand::Mount { name, directory } => {

@@ -10,7 +10,7 @@ use crate::containers::container;
 use crate::containers::images::{self, Image, ImageInfo, Listed, NewImage, print_new};
 use crate::containers::lxc::Lxc;
 use crate::containers::store::{self, Staging, Store};
-use crate::containers::tree::{Progress, Scratch, catch_interrupts, read_tree, total_bytes};
+use crate::containers::tree::{Progress, Scratch, read_tree, total_bytes};
 use crate::output::{confirm_on_terminal, print_done, print_json, size, table, write_out};
 use anyhow::{Context as _, bail, ensure};
 use from_lxc::LxcRoot;
@@ -26,7 +26,7 @@ pub fn run(global: &Global, args: &ImageArgs) -> anyhow::Result<Outcome> {
     match &args.command {
         ImageCommand::Import { name, source, format } => {
             store::check_name("image", name)?;
-            catch_interrupts()?;
+            crate::interrupts::catch()?;
             let cannot_import = || format!("cannot import {source:?}");
             let opened = open_source(&args.locations, source).with_context(cannot_import)?;
             let image = NewImage { store: &Store::open_or_create(typed)?, name, format: format.format };
@@ -34,13 +34,13 @@ pub fn run(global: &Global, args: &ImageArgs) -> anyhow::Result<Outcome> {
         }
         ImageCommand::Bootstrap { name, suite, mirror, format, .. } => {
             store::check_name("image", name)?;
-            catch_interrupts()?;
+            crate::interrupts::catch()?;
             let image = NewImage { store: &Store::open_or_create(typed)?, name, format: format.format };
             print_new(global, &image, bootstrap(&image, suite.as_deref(), mirror.as_deref())?)?;
         }
         ImageCommand::Convert { name } => {
             let store = Store::open(typed)?;
-            catch_interrupts()?;
+            crate::interrupts::catch()?;
             let check_unused =
                 || users(&store, name)?.iter().try_for_each(|user| container::require_stopped(&store, user));
             images::convert(&store, name, check_unused).with_context(|| format!("cannot convert image {name:?}"))?;
@@ -178,7 +178,7 @@ fn list(global: &Global, store: Option<&Store>) -> anyhow::Result<()> {
 fn export(global: &Global, store: &Store, name: &str, file: &Path) -> anyhow::Result<()> {
     let image = Image::open(store, name)?;
     let root = images::mount(store, name)?;
-    catch_interrupts()?;
+    crate::interrupts::catch()?;
     let write = |output: &mut dyn std::io::Write| {
         let progress = Progress::start(&format!("Exporting {name}"), || Some(image.info.bytes));
         compression::compress(file, output, |output| pack::write_archive(&root.path(), output, &progress))

@@ -9,7 +9,7 @@ mod text_acl;
 mod walk;
 mod writer;
 
-pub use progress::{Progress, catch_interrupts};
+pub use progress::Progress;
 pub use scratch::Scratch;
 pub use walk::{Totals, count, fingerprint, flush_tree, read_meta, read_tree, total_bytes};
 pub use writer::{TreeWriter, copy_sparse};

@@ -1,36 +1,10 @@
-//! The progress bar of a long copy, and its cancellation by SIGINT or SIGTERM.
+//! The progress bar of a long copy.
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::io::{self, IsTerminal as _, Read};
-use std::sync::atomic::{AtomicBool, Ordering};
-use tokio::signal::unix::{SignalKind, signal};
 
 const WITH_TOTAL: &str = "{msg} [{wide_bar}] {bytes}/{total_bytes} {bytes_per_sec}, {eta} left";
 const WITHOUT_TOTAL: &str = "{msg} {spinner} {bytes} {bytes_per_sec}";
-const EXIT_INTERRUPTED: i32 = 130;
-
-static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
-
-/// Makes the first SIGINT or SIGTERM fail the running copy, so that the command cleans up. A second one ends the process.
-pub fn catch_interrupts() -> io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    let (mut interrupt, mut terminate) = {
-        let _inside = runtime.enter();
-        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
-    };
-    let listen = async move {
-        loop {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
-            if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
-                std::process::exit(EXIT_INTERRUPTED);
-            }
-        }
-    };
-    std::thread::Builder::new().spawn(move || runtime.block_on(listen)).map(drop)
-}
 
 /// Counts bytes, and draws them on standard error if that is a terminal.
 #[derive(Clone)]
@@ -59,7 +33,7 @@ impl Progress {
     /// Adds bytes. Fails once the user has interrupted the command.
     pub fn advance(&self, bytes: u64) -> io::Result<()> {
         self.0.inc(bytes);
-        if IS_INTERRUPTED.load(Ordering::Relaxed) { Err(io::Error::other("interrupted")) } else { Ok(()) }
+        crate::interrupts::check()
     }
 
     /// Counts the bytes that are read from `input`.

@@ -3,6 +3,7 @@
 pub(super) mod copies;
 mod drained;
 mod last_resort;
+mod mirrors;
 pub(super) mod restore;
 pub(super) mod scheduler;
 pub(super) mod space;
@@ -118,6 +119,7 @@ pub(super) fn figures(volume: &VolumeState) -> Option<SnapshotFigures> {
         count: report.snapshots.len() as u64,
         age_s: newest.map(|row| now_ms().saturating_sub(row.created_ms) / 1_000),
         interval_s: report.schedule.series().next().map(|(series, _)| series.length_ms() / 1_000),
+        mirrors: mirrors::figures(volume.map.id, &report.snapshots, now_ms() / 1_000),
         failure: report.failure.map(|it| format!("'{}': {}", it.name, it.reason)),
     })
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-pub const NAMES: [&str; 5] = ["node1", "node2", "node3", "node4", "client1"];
+pub const NAMES: [&str; 6] = ["node1", "node2", "node3", "node4", "client1", "far1"];
 pub const NEEDS: &[Need] = &[
     Need::Root,
     Need::Fuse,

@@ -2,6 +2,7 @@
 
 mod boot;
 mod hosts;
+mod mirror;
 mod packages;
 mod procedures;
 mod reference;

@@ -41,7 +41,7 @@ fn build_and_boot(site: &Path) -> anyhow::Result<Hosts> {
 /// A message leads to its page, the manual's links to other files work, and Prometheus accepts the example.
 fn check_manual_and_monitoring(hosts: &Hosts, site: &Path) -> anyhow::Result<()> {
     let advice = hosts.run("node1", "brickctl volume geo-replication vol status")?.refused(2)?;
-    ensure!(advice.contains(" /usr/share/doc/brickfs/docs/limits.md"), "{advice}");
+    ensure!(advice.contains(" /usr/share/doc/brickfs/docs/mirror.md"), "{advice}");
     let links = r"cd /usr/share/doc/brickfs/docs && grep -ohP '\]\(\K[\w./-]+(?=[#)])' *.md | xargs ls -dL";
     ensure!(hosts.on("client1", links)?.contains("internals/"));
     hosts.on("node1", "cd /usr/share/brickfs && test -s grafana/brickfs.json && cp -r prometheus $SITE/")?;

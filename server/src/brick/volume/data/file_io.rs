@@ -16,6 +16,7 @@ use crate::brick::volume::{Ask, State, done};
 use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Descriptor, FopReply, ObjectRef, WriteFlags};
+use brickfs_common::ids::Gfid;
 use brickfs_common::volume_spec::{Atime, ReadCheck};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -33,6 +34,10 @@ pub fn open_file(
     let engine = state.set(object.home)?;
     match engine.store().meta(&object.gfid)?.kind {
         Kind::File => {}
+        // A mirror opens its target's root in order to lock it.
+        Kind::Directory if object.gfid == Gfid::ROOT && !truncate => {
+            return make::open_existing(state, ask, object, false);
+        }
         Kind::Directory => return Err(Errno::EISDIR.into()),
         Kind::Symlink => return Err(Errno::ELOOP.into()),
         _ => return Err(Errno::ENXIO.into()),

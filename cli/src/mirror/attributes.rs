@@ -1,0 +1,46 @@
+//! Copies an object's size, owner, mode, times and extended attributes, which include its ACLs.
+
+use super::contents::Version;
+use super::files::{FileResult, Files, object_of};
+use super::place::Placed;
+use super::target::RECORD_XATTR;
+use anyhow::Context as _;
+use brickfs_common::attr::{Kind, SetAttr, SetTime};
+use brickfs_common::fop::{Fop, ObjectRef};
+use brickfs_common::ids::Gfid;
+use bytes::Bytes;
+
+/// The names of an object's extended attributes, without the mirror's own.
+fn xattr_names(files: &Files, object: ObjectRef) -> FileResult<Vec<Bytes>> {
+    let list = files.data(Fop::ListXattr { object })?;
+    let is_copied = |name: &&[u8]| !name.is_empty() && (object.gfid != Gfid::ROOT || *name != RECORD_XATTR);
+    Ok(list.split(|byte| *byte == 0).filter(is_copied).map(|name| list.slice_ref(name)).collect())
+}
+
+/// Runs after all other changes of the copy, because those would move its times.
+pub fn copy((source, new): Version<'_>, target: &Files, Placed { attr: copy, is_new }: &Placed) -> anyhow::Result<()> {
+    let object = object_of(copy);
+    let set = SetAttr {
+        size: Some(new.size).filter(|size| new.kind == Kind::File && *size != copy.size),
+        perm: Some(new.perm).filter(|_| new.kind != Kind::Symlink),
+        uid: Some(new.uid),
+        gid: Some(new.gid),
+        atime: Some(SetTime::At(new.atime)),
+        mtime: Some(SetTime::At(new.mtime)),
+        kill_suidgid: false,
+    };
+    // A change of the owner removes a file's capabilities, so the extended attributes come second.
+    target.set_attr(object, set)?;
+    let names = xattr_names(source, object_of(new))?;
+    // A new object has none, unless it has inherited an ACL.
+    let present = if *is_new && !copy.has_acl { Vec::new() } else { xattr_names(target, object)? };
+    for name in present.into_iter().filter(|name| !names.contains(name)) {
+        target.call(Fop::RemoveXattr { object, name })?;
+    }
+    for name in names {
+        let value = source.data(Fop::GetXattr { object: object_of(new), name: name.clone() })?;
+        let copied = target.call(Fop::SetXattr { object, name: name.clone(), value, flags: 0 });
+        copied.with_context(|| format!("extended attribute '{}'", name.escape_ascii()))?;
+    }
+    Ok(())
+}

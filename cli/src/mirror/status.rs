@@ -1,0 +1,136 @@
+//! `mirror status`, and the file in which `mirror run` leaves the outcome of its last cycle on this host.
+
+use super::site::Site;
+use crate::Outcome;
+use crate::args::{Format, Global, MirrorEnds};
+use crate::clock::{date, now_ms, span};
+use crate::output::{print_json, table, write_out};
+use anyhow::Context as _;
+use brickfs_common::snapshot::mirror::MirrorName;
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::time::Duration;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// A failed cycle.
+#[derive(Serialize, Deserialize)]
+struct Failure {
+    at_ms: u64,
+    text: String,
+}
+
+/// What this host remembers. No cycle depends on it.
+#[derive(Default, Serialize, Deserialize)]
+struct LastRun {
+    snapshot: Option<String>,
+    /// Unless a cycle has succeeded since.
+    error: Option<Failure>,
+}
+
+fn file_of(ends: &MirrorEnds) -> PathBuf {
+    ends.state_dir.join(format!("{}-{:016x}.json", ends.volume, xxh3_64(ends.target.as_bytes())))
+}
+
+fn load(ends: &MirrorEnds) -> anyhow::Result<LastRun> {
+    let file = file_of(ends);
+    let last = match fs::read(&file) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(LastRun::default()),
+        bytes => bytes.map_err(anyhow::Error::from).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)),
+    };
+    last.with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// Remembers a cycle's snapshot or error.
+pub fn remember(ends: &MirrorEnds, outcome: Result<&str, &anyhow::Error>) {
+    let last = match outcome {
+        Ok(snapshot) => LastRun { snapshot: Some(snapshot.to_owned()), error: None },
+        Err(error) => LastRun {
+            error: Some(Failure { at_ms: now_ms(), text: format!("{error:#}") }),
+            ..load(ends).unwrap_or_default()
+        },
+    };
+    let store = || {
+        fs::create_dir_all(&ends.state_dir)?;
+        let mut file = tempfile::NamedTempFile::new_in(&ends.state_dir)?;
+        file.write_all(&serde_json::to_vec(&last)?)?;
+        file.as_file().sync_all()?;
+        anyhow::Ok(drop(file.persist(file_of(ends))?))
+    };
+    if let Err(error) = store() {
+        eprintln!("brickctl: warning: 'mirror status' will not show this cycle: {}: {error}", ends.state_dir.display());
+    }
+}
+
+#[derive(Serialize)]
+struct Status {
+    /// The last good copy on the target.
+    snapshot: Option<String>,
+    /// The age of the source's state that it has.
+    age_s: Option<u64>,
+    interval_s: Option<u64>,
+    last_error: Option<Failure>,
+    problems: Vec<String>,
+    healthy: bool,
+}
+
+/// The newest usable snapshot on the target. Without the source, any mirror's counts.
+fn last_copy((source, target): &(Site, Site), problems: &mut Vec<String>) -> anyhow::Result<Option<String>> {
+    let source_id =
+        source.open(None).map(|files| files.map().id).map_err(|error| problems.push(format!("{error:#}"))).ok();
+    let target_id = target.open(None)?.map().id;
+    let rows = target.snapshots(|pair| pair.has_target(target_id) && source_id.is_none_or(|id| pair.has_source(id)))?;
+    Ok(rows.into_iter().rfind(|row| row.copies > 0).map(|row| row.name))
+}
+
+fn examine(ends: &MirrorEnds, sites: &(Site, Site), max_age_s: Option<u64>) -> Status {
+    let mut problems = Vec::new();
+    let last = load(ends).map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default();
+    let snapshot = last_copy(sites, &mut problems).unwrap_or_else(|error| {
+        problems.push(format!("{error:#}"));
+        last.snapshot
+    });
+    let name = snapshot.as_deref().and_then(MirrorName::parse);
+    let age_s = name.map(|name| (now_ms() / 1_000).saturating_sub(name.taken_s));
+    let interval_s = name.map(|name| name.interval_s).filter(|seconds| *seconds > 0);
+    match (age_s, max_age_s.or(interval_s.map(|seconds| seconds.saturating_mul(2)))) {
+        (None, _) => problems.push("there is no finished copy".to_owned()),
+        (Some(age_s), Some(max_s)) if age_s > max_s => {
+            problems.push(format!("the copy is overdue: it is older than {}", span(Duration::from_secs(max_s))));
+        }
+        _ => {}
+    }
+    // Another host may have finished a cycle since.
+    let last_error = last.error.filter(|error| name.is_none_or(|name| name.taken_s <= error.at_ms / 1_000));
+    Status { healthy: problems.is_empty() && last_error.is_none(), snapshot, age_s, interval_s, last_error, problems }
+}
+
+fn describe(status: &Status) -> String {
+    let seconds = |seconds: Option<u64>| seconds.map(|seconds| span(Duration::from_secs(seconds)));
+    let error = status.last_error.as_ref().map(|error| format!("{}: {}", date(error.at_ms), error.text));
+    let lines = [
+        ("Last good copy:", status.snapshot.clone()),
+        ("Age:", seconds(status.age_s)),
+        ("Interval:", seconds(status.interval_s)),
+        ("Last error:", error),
+    ];
+    let lines = lines.into_iter().chain(status.problems.iter().map(|problem| ("Problem:", Some(problem.clone()))));
+    table(&lines.map(|(label, value)| vec![label.to_owned(), value.unwrap_or("none".to_owned())]).collect::<Vec<_>>())
+}
+
+/// Prints the status.
+pub fn run(
+    global: &Global,
+    ends: &MirrorEnds,
+    sites: &(Site, Site),
+    check: bool,
+    max_age_s: Option<u64>,
+) -> anyhow::Result<Outcome> {
+    let status = examine(ends, sites, max_age_s);
+    match global.output {
+        Format::Json => print_json(&status)?,
+        Format::Text => write_out(&describe(&status))?,
+    }
+    Ok(if check && !status.healthy { Outcome::Degraded } else { Outcome::Fine })
+}
