@@ -8,6 +8,7 @@ use crate::ledger::SharedLedger;
 use crate::linux::{Jobs, Linux};
 use crate::logging;
 use crate::mount_command::{MountCommand, wait_for_outcome};
+use crate::reach::Connected;
 use crate::readahead;
 use crate::restart;
 use crate::shifts::Shifts;
@@ -125,7 +126,7 @@ type Serving = (fuser::BackgroundSession, Volume, Arc<Fs>);
 fn start(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<Serving> {
     let point = MountPoint::find(&plan.mountpoint, plan.namespace.as_deref())?;
     refuse_second_mount(plan, &point)?;
-    let worker = is_root().then(|| keeper::fork_workers(command)).transpose()?;
+    let worker = is_root().then(|| keeper::fork_workers(&point, command)).transpose()?;
     open_files::prepare();
     match &worker {
         Some(worker @ Worker { handover: Some(handover), .. }) => {
@@ -145,7 +146,7 @@ fn mount(
     command: &mut MountCommand,
 ) -> anyhow::Result<Serving> {
     keeper::accept_signals();
-    let Reached { volume, source, root } = wait_for_volume(plan, command)?;
+    let Reached { connected: Connected { volume, source, warning }, root } = wait_for_volume(plan, command)?;
     // Another mount command may have been waiting for the same server.
     let lock = plan.is_helper.then(|| point.lock());
     refuse_second_mount(plan, &point)?;
@@ -172,7 +173,13 @@ fn mount(
         raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
         let session = serve(plan, session, &shifts, jobs)?;
         obey_signals(signals, point.clone(), Arc::new(Arc::downgrade(&fs).into()))?;
-        command.report_mounted()?;
+        if let Some(warning) = &warning {
+            tracing::warn!("{warning}");
+            if plan.log_file.is_some() {
+                eprintln!("brickfs: {warning}");
+            }
+        }
+        command.report_mounted(warning.as_deref())?;
         Ok(session)
     };
     let session = finish().inspect_err(|_| point.undo_mount())?;

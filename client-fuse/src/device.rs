@@ -20,6 +20,7 @@ const NOTIFY_INVAL_INODE: i32 = 2;
 const NOTIFY_RESEND: i32 = 7;
 /// Set in the number of a request that is delivered again.
 const UNIQUE_RESEND: u64 = 1 << 63;
+const LOOKUP: u32 = 1;
 /// FORGET, INTERRUPT and BATCH_FORGET.
 const WITHOUT_REPLY: [u32; 3] = [2, 36, 42];
 const OUT_HEADER_BYTES: usize = 16;
@@ -128,15 +129,18 @@ impl Device {
         polled[0].revents().contains(PollFlags::ERR)
     }
 
-    /// Fails the next request with EIO. Returns its number, unless it takes no reply.
+    /// Fails the next request. Returns its number, unless it takes no reply.
     fn refuse_one(&self, buffer: &mut [u8]) -> Result<Option<u64>, Errno> {
         let length = rustix::io::read(self, &mut *buffer)?;
         let (opcode, rest) = buffer[..length].get(4..).and_then(<[u8]>::split_first_chunk).ok_or(Errno::PROTO)?;
         let unique = u64::from_ne_bytes(*rest.first_chunk().ok_or(Errno::PROTO)?);
-        if WITHOUT_REPLY.contains(&u32::from_ne_bytes(*opcode)) {
-            return Ok(None);
-        }
-        self.send(unique, -libc::EIO, &[]).map(|()| Some(unique))
+        let errno = match u32::from_ne_bytes(*opcode) {
+            opcode if WITHOUT_REPLY.contains(&opcode) => return Ok(None),
+            // After EIO the kernel would drop a cached name, and detach every mount on or below it.
+            LOOKUP => libc::ENOMEM,
+            _ => libc::EIO,
+        };
+        self.send(unique, -errno, &[]).map(|()| Some(unique))
     }
 
     /// Waits until `wake` is readable, the time is over or the connection ends. With `refuses`, requests fail meanwhile.

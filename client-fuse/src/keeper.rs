@@ -7,10 +7,11 @@
 //! ```
 //!
 //! When a worker dies, the kernel fails the requests that it had read, and queues new ones for the next. No request is ever
-//! given to a second worker, because an append or a rename could run twice. The keeper has one thread and never touches the
-//! mount or the network. A worker dies with it.
+//! given to a second worker, because an append or a rename could run twice. The keeper has one thread and sends no request
+//! to the mount or the network. A worker dies with it.
 
 use crate::device::{Device, Watched};
+use crate::kernel_mount::MountPoint;
 use crate::ledger::Memory;
 use crate::mount_command::MountCommand;
 use anyhow::Context as _;
@@ -20,6 +21,7 @@ use std::io;
 use std::os::fd::{FromRawFd as _, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
@@ -83,6 +85,7 @@ impl Worker {
 struct Keeper {
     /// For the next worker.
     next: Worker,
+    point: MountPoint,
     from_worker: UnixDatagram,
     signals: OwnedFd,
     /// SIGTERM or SIGINT has come. A worker may have died before it obeyed.
@@ -91,12 +94,12 @@ struct Keeper {
 
 /// Makes this process the keeper, and returns in each worker, which must call `accept_signals`. The process must have one
 /// thread.
-pub fn fork_workers(command: &mut MountCommand) -> anyhow::Result<Worker> {
+pub fn fork_workers(point: &MountPoint, command: &mut MountCommand) -> anyhow::Result<Worker> {
     let (to_keeper, from_worker) = UnixDatagram::pair().context("cannot create a socket pair")?;
     from_worker.set_nonblocking(true)?;
     let next = Worker { device: Device::open()?, memory: Memory::new()?, generation: 0, handover: None, to_keeper };
     let signals = queue_signals().context("cannot watch for signals")?;
-    let mut keeper = Keeper { next, from_worker, signals, is_ending: false };
+    let mut keeper = Keeper { next, point: point.clone(), from_worker, signals, is_ending: false };
     let Some(mut worker) = fork().context("cannot start the serving process")? else { return Ok(keeper.next) };
     // The command waits until the pipe is closed.
     *command = MountCommand::inherit(None);
@@ -138,7 +141,7 @@ impl Keeper {
 
     /// Forwards signals until the worker has ended.
     fn wait_for(&mut self, worker: Pid) -> ExitStatus {
-        let mut dead_since: Option<Instant> = None;
+        let (mut blocked, mut sampled) = (Vec::new(), Instant::now());
         loop {
             let tick = Timespec::try_from(TICK).unwrap_or_default();
             rustix::event::poll(&mut [PollFd::new(&self.signals, PollFlags::IN)], Some(&tick)).ok();
@@ -146,7 +149,13 @@ impl Keeper {
             if let Some(status) = reap(worker, WaitOptions::NOHANG) {
                 return status;
             }
-            if is_zombie(worker) && dead_since.get_or_insert_with(Instant::now).elapsed() >= TICK {
+            if sampled.elapsed() < TICK {
+                continue;
+            }
+            // A large process also takes long to exit, but its threads are running.
+            let before = std::mem::replace(&mut blocked, blocked_threads(worker));
+            sampled = Instant::now();
+            if blocked.iter().any(|thread| before.contains(thread)) {
                 if let Err(error) = self.free(worker) {
                     tracing::error!("the dead serving process cannot exit, so the mount ends: {error:#}");
                     self.abort();
@@ -168,20 +177,17 @@ impl Keeper {
         }
         while !has_exited(worker) && device.watch(true, &self.signals, Some(TICK)) != Watched::Unmounted {
             self.take_signals(None);
-            anyhow::ensure!(started.elapsed() < STUCK_TIMEOUT, "it still waits in the kernel");
+            let is_stuck = started.elapsed() >= STUCK_TIMEOUT && !blocked_threads(worker).is_empty();
+            anyhow::ensure!(!is_stuck, "it still waits in the kernel");
         }
         Ok(())
     }
 
     /// Ends the connection, and leaves a dead mount.
     fn abort(&mut self) {
-        let number = self.handover().and_then(|handover| {
-            let (major, minor) = handover.device_number.split_once(':')?;
-            Some(major.parse::<u32>().ok()? << 20 | minor.parse::<u32>().ok()?)
-        });
-        if number.is_none_or(|number| std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err())
-        {
-            tracing::error!("cannot abort the connection to the kernel; run 'umount -f'");
+        self.point.own_device = self.handover().map(|handover| handover.device_number.clone());
+        if let Err(error) = self.point.abort() {
+            tracing::error!("cannot abort the connection to the kernel: {error:#}; run 'umount -f'");
             // A request may be queued for the second time, so no other worker may start.
             std::process::exit(EXIT_CRASHED);
         }
@@ -220,10 +226,18 @@ fn has_exited(worker: Pid) -> bool {
     waitid(WaitId::Pid(worker), options).is_ok_and(|status| status.is_some())
 }
 
-/// Whether the main thread has exited.
-fn is_zombie(worker: Pid) -> bool {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", worker.as_raw_nonzero()));
-    status.is_ok_and(|status| status.lines().any(|line| line.starts_with("State:\tZ")))
+/// The threads that are in uninterruptible sleep after the main thread has exited.
+fn blocked_threads(worker: Pid) -> Vec<PathBuf> {
+    let has_state = |thread: &Path, state: char| {
+        let status = std::fs::read_to_string(thread.join("status")).unwrap_or_default();
+        status.lines().filter_map(|line| line.strip_prefix("State:\t")).any(|found| found.starts_with(state))
+    };
+    let main = PathBuf::from(format!("/proc/{}", worker.as_raw_nonzero()));
+    if !has_state(&main, 'Z') {
+        return Vec::new();
+    }
+    let threads = std::fs::read_dir(main.join("task")).into_iter().flatten().flatten();
+    threads.map(|thread| thread.path()).filter(|thread| has_state(thread, 'D')).collect()
 }
 
 /// Returns `None` in the new worker.

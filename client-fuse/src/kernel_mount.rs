@@ -8,7 +8,7 @@ use crate::namespace::Namespace;
 use anyhow::{Context as _, anyhow, ensure};
 use brickfs_client::mount_table::{self, FS_TYPE};
 use fuser::{Config, MountOption, Session, SessionACL};
-use rustix::fs::{AtFlags, StatxFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
 use std::ffi::CString;
 use std::fs::{File, TryLockError};
@@ -116,6 +116,26 @@ impl MountPoint {
         if let Err(error) = self.unmount() {
             tracing::error!("{error:#}");
         }
+    }
+
+    /// Ends the connection of this process's mount, which fails all its requests. The dead mount stays.
+    pub fn abort(&self) -> anyhow::Result<()> {
+        let own = self.own_device.as_deref().and_then(|device| device.split_once(':'));
+        let (major, minor) = own.context("the mount's device number is unknown")?;
+        let number = major.parse::<u32>()? << 20 | minor.parse::<u32>()?;
+        if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_ok() {
+            return Ok(());
+        }
+        // Containers lack that directory. A forced unmount aborts the connection first.
+        ensure!(self.topmost_device() == self.own_device, "the mount is no longer on {}", self.path.display());
+        self.namespace.run(|| {
+            // This keeps the mount in place, so that no program writes to the directory under it.
+            let _busy = rustix::fs::open(&self.path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+            match rustix::mount::unmount(&self.path, UnmountFlags::FORCE) {
+                Ok(()) | Err(rustix::io::Errno::BUSY) => Ok(()),
+                Err(error) => Err(error.into()),
+            }
+        })
     }
 
     /// Detaches the mount. It ends when the last program has closed its files.

@@ -1,5 +1,5 @@
 //! The pipe between a mount command and the background process that it has started. The process writes one message and
-//! closes the pipe: `UP`, `DEFERRED` and a reason, or an error.
+//! closes the pipe: `UP`, `WARNED` and a warning, `DEFERRED` and a reason, or an error.
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec};
@@ -8,6 +8,7 @@ use std::io::{PipeReader, Read as _, Write as _};
 use std::os::fd::{FromRawFd as _, OwnedFd};
 
 const UP: &str = "up";
+const WARNED: &str = "up\0";
 const DEFERRED: &str = "\0";
 const INTERRUPTED: &str = "the mount command was interrupted";
 
@@ -15,6 +16,10 @@ const INTERRUPTED: &str = "the mount command was interrupted";
 pub fn wait_for_outcome(mut pipe: PipeReader, pid: u32) -> anyhow::Result<()> {
     let mut message = String::new();
     pipe.read_to_string(&mut message).context("cannot read the status of the mount process")?;
+    if let Some(warning) = message.strip_prefix(WARNED) {
+        eprintln!("brickfs: {warning}");
+        return Ok(());
+    }
     match (message.as_str(), message.strip_prefix(DEFERRED)) {
         (UP, _) => {}
         (_, Some(reason)) => {
@@ -62,8 +67,8 @@ impl MountCommand {
     }
 
     /// Lets the command succeed. Fails if it has been interrupted.
-    pub fn report_mounted(&mut self) -> anyhow::Result<()> {
-        self.answer(UP)
+    pub fn report_mounted(&mut self, warning: Option<&str>) -> anyhow::Result<()> {
+        self.answer(&warning.map_or_else(|| UP.to_owned(), |warning| format!("{WARNED}{warning}")))
     }
 
     /// Lets the command fail.

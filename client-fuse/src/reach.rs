@@ -9,8 +9,19 @@ use brickfs_client::security::bundle::Bundle;
 use brickfs_client::security::installed::{Installed, addresses_for, choose, dir_of, load};
 use brickfs_client::volume::{ConnectError, ConnectOptions, Target, Volume};
 use brickfs_common::cluster::address::{DEFAULT_PORT, TypedHost, parse_address};
+use rustix::fs::{Access, AtFlags};
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
+
+/// A volume that has accepted the session.
+pub struct Connected {
+    /// The volume.
+    pub volume: Volume,
+    /// The source that the kernel is to show.
+    pub source: String,
+    /// A line for whoever mounts it.
+    pub warning: Option<String>,
+}
 
 /// Why an attempt to connect has failed.
 pub struct Failure {
@@ -46,9 +57,9 @@ fn names_outage(reason: &str) -> bool {
         || root_error.is_some_and(|it| !["ENOENT", "ENOTDIR"].contains(&it))
 }
 
-/// Tries every way to the volume of a plan once. Returns it with the source that the kernel is to show.
-pub fn connect(plan: &MountPlan) -> Result<(Volume, String), Failure> {
-    let with_source = |volume: Volume| (volume.clone(), source_of(plan, "localhost", &volume));
+/// Tries every way to the volume of a plan once.
+pub fn connect(plan: &MountPlan) -> Result<Connected, Failure> {
+    let with_source = |volume| Connected { source: source_of(plan, "localhost", &volume), volume, warning: None };
     if let Some(socket) = &plan.socket {
         return Ok(with_source(connect_local(plan, socket.clone())?));
     }
@@ -147,11 +158,11 @@ fn addresses_to_try(bundle: &Bundle, hosts: &[TypedHost]) -> Vec<String> {
     addresses
 }
 
-fn connect_away(plan: &MountPlan, installed: &Installed) -> anyhow::Result<(Volume, String)> {
+fn connect_away(plan: &MountPlan, installed: &Installed) -> anyhow::Result<Connected> {
     connect_with_bundle(plan, installed).with_context(|| format!("client '{}'", installed.bundle.name))
 }
 
-fn connect_with_bundle(plan: &MountPlan, installed: &Installed) -> anyhow::Result<(Volume, String)> {
+fn connect_with_bundle(plan: &MountPlan, installed: &Installed) -> anyhow::Result<Connected> {
     let bundle = &installed.bundle;
     let addresses = (!plan.hosts.is_empty()).then(|| addresses_to_try(bundle, &plan.hosts));
     let name = if plan.volume.is_empty() { bundle.volume.clone().unwrap_or_default() } else { plan.volume.clone() };
@@ -159,7 +170,20 @@ fn connect_with_bundle(plan: &MountPlan, installed: &Installed) -> anyhow::Resul
     let first = away.addresses().first().context("the bundle contains no address")?.clone();
     let volume = Volume::connect(options(plan, Target::Away(away), name))?;
     let source = source_of(plan, first.rsplit_once(':').map_or(first.as_str(), |(host, _)| host), &volume);
-    Ok((volume, source))
+    Ok(Connected { volume, source, warning: renewal_warning(installed) })
+}
+
+/// An ordinary bundle is renewed by replacing its file. Otherwise the new certificate lasts only as long as the process.
+fn renewal_warning(Installed { file, bundle }: &Installed) -> Option<String> {
+    let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let is_writable = rustix::fs::accessat(rustix::fs::CWD, directory, Access::WRITE_OK, AtFlags::EACCESS).is_ok();
+    (!bundle.rights().shared && !is_writable).then(|| {
+        format!(
+            "the bundle {} will expire, because its directory is not writable: make it writable, or use a bundle from \
+             'brickctl client add --shared'",
+            file.display()
+        )
+    })
 }
 
 /// What was typed, or what it stands for.

@@ -3,10 +3,11 @@
 use crate::cli::MountPlan;
 use crate::device::{Device, Watched};
 use crate::keeper::Handover;
-use crate::reach;
+use crate::reach::{self, Connected};
 use anyhow::Context as _;
 use brickfs_client::volume::Volume;
 use brickfs_mount::{Host, Inheritance, Lane};
+use std::io::{PipeReader, Read as _, Write as _};
 use std::time::{Duration, Instant};
 
 /// First and longest pause between attempts.
@@ -27,45 +28,62 @@ pub fn drop_old_pages(device: &Device, inheritance: &Inheritance, host: &impl Ho
     Ok(())
 }
 
-/// Tries until the volume answers, because giving up would break every bind mount for good. After the plan's timeout,
-/// requests fail with EIO meanwhile. If the mount is unmounted, the process exits with `exit_code`.
+/// Tries until the volume answers, because giving up would break every bind mount for good. Requests fail meanwhile after
+/// the plan's timeout, and while the volume is refused. If the mount is unmounted, the process exits with `exit_code`.
 pub fn reconnect(plan: &MountPlan, handover: &Handover, device: &Device, exit_code: u8) -> anyhow::Result<Volume> {
-    let (device, (connected, connecting)) = (device.try_clone()?, std::io::pipe()?);
-    let stand_in = || {
-        let mut watched = device.watch(false, &connected, plan.timeout);
-        if watched == Watched::Elapsed {
-            tracing::error!("the volume cannot be reached; operations fail with EIO until it can");
-            watched = device.watch(true, &connected, None);
-        }
-        if watched == Watched::Unmounted {
+    let (device, (news, mut reporter)) = (device.try_clone()?, std::io::pipe()?);
+    let watch = || {
+        if stand_in(&device, &news, plan.timeout) == Watched::Unmounted {
             tracing::info!("unmounted");
             std::process::exit(exit_code.into());
         }
     };
     std::thread::scope(|scope| {
-        std::thread::Builder::new().spawn_scoped(scope, stand_in).context("cannot start a thread")?;
-        let volume = connect(plan, handover);
-        drop(connecting);
+        std::thread::Builder::new().spawn_scoped(scope, watch).context("cannot start a thread")?;
+        let volume = connect(plan, handover, |is_refused| reporter.write_all(&[is_refused.into()]).unwrap_or(()));
+        drop(reporter);
         Ok(volume)
     })
 }
 
-fn connect(plan: &MountPlan, handover: &Handover) -> Volume {
+/// Lets requests wait or fail until `news` is closed or the connection ends. Each byte of `news` says whether an attempt
+/// was refused.
+fn stand_in(device: &Device, mut news: &PipeReader, timeout: Option<Duration>) -> Watched {
+    let (started, mut is_late, mut is_refused) = (Instant::now(), false, [0]);
+    loop {
+        let left = timeout.filter(|_| !is_late).map(|timeout| timeout.saturating_sub(started.elapsed()));
+        match device.watch(is_late || is_refused != [0], news, left) {
+            Watched::Elapsed => {
+                tracing::error!("the volume cannot be reached; operations fail until it can");
+                is_late = true;
+            }
+            Watched::Woken if news.read_exact(&mut is_refused).is_ok() => {}
+            end => return end,
+        }
+    }
+}
+
+/// After each failed attempt, `report` hears whether it was refused, which means that waiting alone will not help.
+fn connect(plan: &MountPlan, handover: &Handover, mut report: impl FnMut(bool)) -> Volume {
     let volume = if plan.volume.is_empty() { &handover.volume_name } else { &plan.volume };
     let plan = MountPlan { volume: volume.clone(), ..plan.clone() };
-    let (mut pause, mut logged) = (PAUSE_FIRST, None::<Instant>);
+    let (mut pause, mut logged) = (PAUSE_FIRST, None::<(Instant, bool)>);
     loop {
-        let reason = match reach::connect(&plan) {
-            Ok((volume, _)) if volume.map().id.to_string() == handover.volume_id => return volume,
-            Ok((other, _)) => {
-                other.shutdown();
-                format!("'{}' is now another volume than the one that was mounted", plan.volume)
+        let (reason, is_refused) = match reach::connect(&plan) {
+            Ok(Connected { volume, .. }) if volume.map().id.to_string() == handover.volume_id => return volume,
+            Ok(other) => {
+                other.volume.shutdown();
+                (format!("'{}' is now another volume than the one that was mounted", plan.volume), true)
             }
-            Err(failure) => format!("{:#}", failure.error),
+            Err(failure) => (format!("{:#}", failure.error), !failure.is_temporary && !failure.is_outage),
         };
-        if logged.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
-            tracing::warn!("waiting for the volume: {reason}");
-            logged = Some(Instant::now());
+        report(is_refused);
+        if logged.is_none_or(|(at, was_refused)| at.elapsed() >= LOG_INTERVAL || was_refused != is_refused) {
+            match is_refused {
+                true => tracing::error!("operations fail until the volume can be used again: {reason}"),
+                false => tracing::warn!("waiting for the volume: {reason}"),
+            }
+            logged = Some((Instant::now(), is_refused));
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(PAUSE_MAX);

@@ -3,7 +3,7 @@
 
 use crate::cli::MountPlan;
 use crate::mount_command::MountCommand;
-use crate::reach::{self, Failure};
+use crate::reach::{self, Connected, Failure};
 use anyhow::{Context as _, anyhow};
 use brickfs_client::volume::{Caller, Volume};
 use brickfs_common::attr::Kind;
@@ -25,9 +25,7 @@ const SEE_STATUS: &str = "see 'brickctl volume status' on a node";
 /// A volume that is ready to be mounted.
 pub struct Reached {
     /// The connected volume.
-    pub volume: Volume,
-    /// The source that the kernel is to show.
-    pub source: String,
+    pub connected: Connected,
     /// The directory that becomes the mount's root.
     pub root: ObjectRef,
 }
@@ -71,9 +69,9 @@ impl Waiter<'_> {
     }
 
     fn attempt(&mut self) -> Result<Reached, Failure> {
-        let (volume, source) = reach::connect(self.plan)?;
-        let root = self.find_root(&volume).inspect_err(|_| volume.shutdown())?;
-        Ok(Reached { volume, source, root })
+        let connected = reach::connect(self.plan)?;
+        let root = self.find_root(&connected.volume).inspect_err(|_| connected.volume.shutdown())?;
+        Ok(Reached { connected, root })
     }
 
     fn find_root(&mut self, volume: &Volume) -> Result<ObjectRef, Failure> {

@@ -8,7 +8,7 @@ use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mapping::Mapping;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, Need, is_soak};
-use brickfs_tests::process::{Process, state_of, worker_of};
+use brickfs_tests::process::{Process, sleeping_in, state_of, worker_of};
 use brickfs_tests::run::{program, run, shell};
 use brickfs_tests::site::{self, Site, errno};
 use brickfs_tests::{kernel_mounts, lease};
@@ -38,6 +38,16 @@ pub fn restart(mount: &Mount) -> anyhow::Result<()> {
     let before = mount.log().matches("restarted").count();
     mount.process()?.kill()?;
     wait_for_log(mount, "restarted", before + 1)
+}
+
+/// The threads of a process, each with its name.
+fn threads_of(process: &Process) -> Vec<(u32, String)> {
+    let threads = fs::read_dir(format!("/proc/{}/task", process.pid())).into_iter().flatten().flatten();
+    let describe = |thread: fs::DirEntry| {
+        let name = fs::read_to_string(thread.path().join("comm")).ok()?;
+        Some((thread.file_name().to_str()?.parse().ok()?, name.trim().to_owned()))
+    };
+    threads.filter_map(describe).collect()
 }
 
 fn one_brick(dir: &Path, options: &str) -> anyhow::Result<(Cluster, Mount)> {
@@ -102,6 +112,7 @@ fn the_first_process_of_a_pid_namespace_restarts_with_a_read_only_bundle_and_obe
         let before = ["unshare", "--pid", "--kill-child"].map(str::to_owned);
         let option = format!("bundle={}/bundle", secret.display());
         let mount = Mount::launch(&before, &["-o", &option], None, &dir.join("pod"))?;
+        wait_for_log(&mount, "client add --shared", 1)?;
         let first = worker_of(mount.main_process()?.pid()).context("unshare has no child")?;
         check_paths_and_descriptors(&mount, || {
             let before = mount.log().matches("restarted").count();
@@ -181,7 +192,7 @@ fn without_a_server_operations_time_out_and_the_mount_recovers_or_unmounts() {
         fs::write(&path, "kept")?;
         cluster.kill_brickd()?;
         mount.process()?.kill()?;
-        ensure!(errno(fs::read(&path)) == EIO);
+        ensure!(errno(fs::read_dir(mount.path())) == EIO);
         cluster.start_brickd()?;
         ensure!(eventually_ok("the mount works", SOON, || Ok(fs::read(&path)?))? == b"kept");
 
@@ -206,31 +217,152 @@ fn killing_the_main_process_ends_the_mount() {
 }
 
 /// The mount drops the pages of a locked file when its server is silent, and waits for a page that is being read.
+fn kill_while_it_waits_for_its_own_request(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
+    let path = mount.path().join("file");
+    fs::write(&path, vec![1; 1 << 20])?;
+    let (file, worker) = (open(&path)?, mount.process()?);
+    locks::set(&file, Lock::Exclusive, (0, 0))?;
+    let is_stuck =
+        || threads_of(&worker).iter().any(|(id, name)| name == "brickfs-inval" && state_of(*id) == Some('D'));
+    cluster.brickd()?.signal(Signal::STOP)?;
+    let killed = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::WillNeed)
+        .map_err(Into::into)
+        .and_then(|()| eventually("the invalidation waits", SOON, is_stuck))
+        .and_then(|()| worker.kill());
+    cluster.brickd()?.signal(Signal::CONT)?;
+    killed
+}
+
 #[test]
 fn a_process_that_is_killed_while_it_waits_for_its_own_request_is_replaced() {
     case(&[MOUNT, &[Need::Linux(6, 9)]].concat(), |case| {
         lease::shorten_to(Duration::from_secs(6));
         let (cluster, mount) = one_brick(&case.in_memory()?, "strict")?;
-        let path = mount.path().join("file");
-        fs::write(&path, vec![1; 1 << 20])?;
-        let (file, worker) = (open(&path)?, mount.process()?);
-        locks::set(&file, Lock::Exclusive, (0, 0))?;
-        let is_stuck = || {
-            let mut threads = fs::read_dir(format!("/proc/{}/task", worker.pid())).into_iter().flatten().flatten();
-            threads.any(|thread| {
-                fs::read(thread.path().join("comm")).is_ok_and(|name| name == b"brickfs-inval\n")
-                    && thread.file_name().to_str().and_then(|id| state_of(id.parse().ok()?)) == Some('D')
-            })
-        };
-        cluster.brickd()?.signal(Signal::STOP)?;
-        let killed = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::WillNeed)
-            .map_err(Into::into)
-            .and_then(|()| eventually("the invalidation waits", SOON, is_stuck))
-            .and_then(|()| worker.kill());
-        cluster.brickd()?.signal(Signal::CONT)?;
-        killed?;
+        kill_while_it_waits_for_its_own_request(&cluster, &mount)?;
         wait_for_log(&mount, "restarted", 1)?;
-        ensure!(mount.log().contains("waits for its own requests") && fs::read(&path)?.len() == 1 << 20);
+        ensure!(mount.log().contains("waits for its own requests"));
+        ensure!(fs::read(mount.path().join("file"))?.len() == 1 << 20);
+        Ok(())
+    });
+}
+
+/// As in a pod, the main process sees no /sys/fs/fuse/connections. Without /dev/fuse it cannot free the serving process.
+#[test]
+fn a_process_that_cannot_be_freed_leaves_a_dead_mount_also_without_sysfs() {
+    case(&[MOUNT, &[Need::Program("unshare"), Need::Program("nsenter")]].concat(), |case| {
+        lease::shorten_to(Duration::from_secs(6));
+        let dir = case.in_memory()?;
+        let mut cluster = Cluster::empty(&dir)?;
+        cluster.add_started_volume(VOLUME, &[dir.join("brick")])?;
+        let (here, socket) = (std::process::id().to_string(), cluster.socket().display().to_string());
+        let (before, point) = (["unshare", "--mount"].map(str::to_owned), dir.join("mnt"));
+        let args = ["-N", &here, "--socket", &socket, "-o", "strict"];
+        let mount = Mount::launch(&before, &args, Some(&format!("localhost:/{VOLUME}")), &point)?;
+        let hide = "nsenter -m -t $1 sh -c 'mount -t tmpfs none /sys/fs/fuse && mount --bind /dev/null /dev/fuse'";
+        shell(hide, &[&mount.main_process()?.pid().to_string()])?.ok()?;
+        kill_while_it_waits_for_its_own_request(&cluster, &mount)?;
+        ensure!(
+            mount.main_process()?.has_ended_within(SOON)? && mount.log().contains("cannot exit"),
+            "{}",
+            mount.log()
+        );
+        if mount.log().contains("cannot abort") {
+            // Any access would hang, also that of the test's cleanup.
+            rustix::mount::unmount(&point, rustix::mount::UnmountFlags::FORCE).ok();
+            anyhow::bail!("the connection is still open");
+        }
+        ensure!(errno(fs::read_dir(&point)) == Some(libc::ENOTCONN));
+        Ok(())
+    });
+}
+
+/// A traced thread lasts until its tracer has waited for it, which makes the exit as slow as the test wants.
+#[test]
+#[allow(unsafe_code)]
+fn a_slow_exit_fails_no_requests() {
+    case(MOUNT, |case| {
+        let (_cluster, mount) = one_brick(&case.in_memory()?, "rw")?;
+        let (worker, null) = (mount.process()?, std::ptr::null_mut::<libc::c_void>());
+        wait_for_log(&mount, "mounted", 1)?;
+        let thread = threads_of(&worker).into_iter().find(|(_, name)| name == "brickfs-signals");
+        let thread = thread.context("no signal thread")?.0.cast_signed();
+        // SAFETY: this request reads and writes no memory.
+        ensure!(unsafe { libc::ptrace(libc::PTRACE_SEIZE, thread, null, null) } == 0);
+        worker.signal(Signal::KILL)?;
+        let has_ended = worker.has_ended_within(Duration::from_secs(2));
+        // SAFETY: the status pointer may be null.
+        ensure!(unsafe { libc::waitpid(thread, null.cast(), libc::__WALL) } == thread && !has_ended?);
+        wait_for_log(&mount, "restarted", 1)?;
+        ensure!(!mount.log().contains("failing them"), "{}", mount.log());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_refused_lookup_keeps_the_mounts_inside_the_volume() {
+    case(MOUNT, |case| {
+        let (mut cluster, mount) = one_brick(&case.in_memory()?, "loose,timeout=1")?;
+        let (inner, worker) = (mount.path().join("inner"), mount.process()?);
+        shell("mkdir $1 && mount -t tmpfs none $1", &[&inner])?.ok()?;
+        // The kernel asks for a name only after it has expired, and only once it has the parent's attributes.
+        std::thread::sleep(Duration::from_millis(1_100));
+        fs::read_dir(mount.path()).and_then(|_| mount.path().metadata())?;
+        worker.signal(Signal::STOP)?;
+        eventually("it has stopped", SOON, || threads_of(&worker).iter().all(|(id, _)| state_of(*id) == Some('T')))?;
+        let mut stat = Command::new("stat").arg(&inner).stderr(std::process::Stdio::null()).spawn()?;
+        let asked = eventually("the lookup waits", SOON, || sleeping_in(stat.id()) == "request_wait_answer");
+        asked.and(cluster.kill_brickd()).and(worker.kill())?;
+        ensure!(!stat.wait()?.success());
+        cluster.start_brickd()?;
+        wait_for_log(&mount, "restarted", 1)?;
+        shell("umount $1", &[&inner])?.ok().map(drop).context("the inner mount is gone")
+    });
+}
+
+#[test]
+fn without_a_timeout_a_stopped_or_replaced_volume_fails_operations_after_a_restart() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 1, 1)?;
+        let mount =
+            site.mount_with(&site.add(1, "host", &[])?, Some(&site.source(&[1], site::VOLUME)), "mnt", "timeout=0")?;
+        let volume = |verb| site.nodes.brickctl(1, &["volume", verb, site::VOLUME])?.ok();
+        let fails = || {
+            let ran = shell("LC_ALL=C timeout -s KILL 20 stat -f $1", &[&mount.path()])?;
+            ensure!(format!("{ran:?}").contains("Input/output error"), "{ran:?}");
+            Ok(())
+        };
+        volume("stop")?;
+        mount.process()?.kill()?;
+        fails()?;
+        volume("start")?;
+        wait_for_log(&mount, "restarted", 1)?;
+        fs::write(mount.path().join("file"), "text")?;
+
+        volume("stop").and_then(|_| volume("delete"))?;
+        site.nodes.make_volume_over(1, site::VOLUME, 1, &[site.dir.join("another-brick")])?;
+        mount.process()?.kill()?;
+        wait_for_log(&mount, "another volume", 1)?;
+        fails()
+    });
+}
+
+#[test]
+fn the_mount_command_warns_of_a_bundle_that_cannot_be_renewed() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 1, 1)?;
+        let (secret, point) = (site.dir.join("secret"), site.dir.join("mnt"));
+        let [plain, shared] =
+            [("plain", &[][..]), ("shared", &["--shared"])].map(|(name, args)| site.bundle(1, name, args));
+        let plain = plain?;
+        shell("mkdir $3 $4; cp -p $1 $2 $3; mount --bind -o ro $3 $3", &[&plain, &shared?, &secret, &point])?.ok()?;
+        for (bundle, warns) in
+            [(secret.join("plain.bundle"), true), (secret.join("shared.bundle"), false), (plain, false)]
+        {
+            let source = site.source(&[1], site::VOLUME);
+            let line = "$1 --bundle $2 $3 $4 2>&1 && umount $4";
+            let said = shell(line, &[&program("brickfs")?, &bundle, &source, &point])?.ok()?;
+            ensure!(said.lines().count() == usize::from(warns) && said.contains("add --shared") == warns, "{said}");
+        }
         Ok(())
     });
 }
