@@ -74,4 +74,7 @@ pub struct CsiManifest {
     /// The kubelet's root directory
     #[arg(long, value_name = "DIRECTORY", default_value = "/var/lib/kubelet")]
     pub kubelet_dir: String,
+    /// Leave out the Secrets and issue no bundles, to upgrade an installation that has them
+    #[arg(long)]
+    pub no_secrets: bool,
 }

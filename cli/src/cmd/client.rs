@@ -4,6 +4,7 @@
 use crate::admin::{call, unexpected};
 use crate::args::{ClientCommand, Format, Global};
 use crate::clock::date;
+use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
 use crate::{Outcome, UsageError, playground};
 use anyhow::{Context as _, bail};
@@ -11,6 +12,7 @@ use brickfs_client::away::Away;
 use brickfs_client::security::bundle::Bundle;
 use brickfs_client::security::installed;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, BundleText, ClientInfo};
+use brickfs_common::cluster::command::Refusal;
 use std::fs::{File, OpenOptions};
 use std::io::{IsTerminal as _, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -57,10 +59,7 @@ pub fn run(global: &Global, command: &ClientCommand) -> anyhow::Result<Outcome> 
             };
             add_client(global, name, &add, out.as_deref())?;
         }
-        ClientCommand::List => match call(&playground::door_of(global)?, &AdminCall::ClientList {})? {
-            AdminResult::Clients(clients) => print_clients(global, &clients)?,
-            other => return Err(unexpected(&other)),
-        },
+        ClientCommand::List => print_clients(global, &list_clients(&playground::door_of(global)?)?)?,
         ClientCommand::Remove { name } => {
             let door = playground::door_of(global)?;
             confirm(global, &format!("Removing client '{name}' makes all I/O on its mounts fail. Continue?"))?;
@@ -72,6 +71,34 @@ pub fn run(global: &Global, command: &ClientCommand) -> anyhow::Result<Outcome> 
     Ok(Outcome::Fine)
 }
 
+/// The cluster's clients.
+pub fn list_clients(door: &Door) -> anyhow::Result<Vec<ClientInfo>> {
+    match call(door, &AdminCall::ClientList {})? {
+        AdminResult::Clients(clients) => Ok(clients),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Sends a call that adds a client or reissues its bundle.
+pub fn fetch_bundle(door: &Door, request: &AdminCall) -> anyhow::Result<BundleText> {
+    let error = match call(door, request) {
+        Ok(AdminResult::Bundle(bundle)) => return Ok(bundle),
+        Ok(other) => unexpected(&other),
+        Err(error) => error,
+    };
+    // The server advises removing the client, which would end the mounts of all its hosts.
+    if let AdminCall::ClientReissue { name } = request
+        && error.to_string().contains(&Refusal::TooManyCertificates.to_string())
+        && list_clients(door)?.iter().any(|client| client.name == *name && client.shared)
+    {
+        bail!(
+            "the shared client '{name}' has reached its limit of bundles under this CA: keep an earlier bundle, as 'csi \
+             manifest --no-secrets' does, or start a CA rotation with 'brickctl cluster rotate-ca start'"
+        );
+    }
+    Err(error)
+}
+
 fn add_client(global: &Global, name: &str, add: &AdminCall, out: Option<&Path>) -> anyhow::Result<()> {
     // Before anything is changed: a bundle that cannot be kept is lost.
     if out.is_none() && std::io::stdout().is_terminal() {
@@ -80,10 +107,7 @@ fn add_client(global: &Global, name: &str, add: &AdminCall, out: Option<&Path>) 
     }
     let door = playground::door_of(global)?;
     let file = out.map(NewFile::create).transpose()?;
-    let bundle = match call(&door, add)? {
-        AdminResult::Bundle(bundle) => bundle,
-        other => return Err(unexpected(&other)),
-    };
+    let bundle = fetch_bundle(&door, add)?;
     let Some(file) = file else { return print_bundle(global, add, &bundle) };
     let path = file.keep(bundle.bundle.0.as_bytes())?;
     let done = if matches!(add, AdminCall::ClientReissue { .. }) { "has a new bundle" } else { "is added" };

@@ -1,12 +1,11 @@
 //! `brickctl csi manifest`: fills in the templates of `deploy/kubernetes/`, with a new bundle for each Secret.
 
-use crate::admin::{call, unexpected};
 use crate::args::{CsiManifest, Format, Global};
-use crate::door::Door;
+use crate::cmd::client::{fetch_bundle, list_clients};
 use crate::output::{print_json, write_out};
 use crate::{UsageError, playground};
 use anyhow::{Context as _, bail, ensure};
-use brickfs_common::cluster::admin::{AdminCall, AdminResult, ClientInfo};
+use brickfs_common::cluster::admin::{AdminCall, ClientInfo};
 use brickfs_common::volume_spec::shorten;
 use std::collections::HashMap;
 use std::io::IsTerminal as _;
@@ -20,31 +19,44 @@ const SOCKET_PATH_MAX_BYTES: usize = 107;
 /// Prints the manifests.
 pub fn print(global: &Global, options: &CsiManifest) -> anyhow::Result<()> {
     let name = options.name.as_deref().unwrap_or(&options.volume);
-    let mut values = values_of(name, options).map_err(|error| UsageError(error.to_string()))?;
-    if std::io::stdout().is_terminal() {
-        let text = "the manifests contain private keys and are not printed to a terminal: add '| kubectl apply -f -'";
-        return Err(UsageError(text.to_owned()).into());
-    }
+    let values = values_of(name, options).map_err(|error| UsageError(error.to_string()))?;
     let mut parts = vec![(NODE_TEMPLATE, Client { name: format!("csi-{name}-mount"), manages: false })];
     if options.provisioner.is_some() {
         parts.push((CONTROLLER_TEMPLATE, Client { name: format!("csi-{name}-controller"), manages: true }));
     }
-    let door = playground::door_of(global)?;
-    let known = match call(&door, &AdminCall::ClientList {})? {
-        AdminResult::Clients(clients) => clients,
-        other => return Err(unexpected(&other)),
+    let text = if options.no_secrets {
+        let objects = parts.iter().flat_map(|(template, _)| template.split_inclusive("---\n"));
+        fill(&objects.filter(|object| !object.contains("\nkind: Secret\n")).collect::<String>(), &values)?
+    } else {
+        fill_with_bundles(global, &options.volume, &parts, values)?
     };
-    let requests = parts.iter().map(|(_, client)| client.request(&options.volume, &known));
-    let requests: Vec<AdminCall> = requests.collect::<anyhow::Result<_>>()?;
-    let mut text = String::new();
-    for ((template, _), request) in parts.iter().zip(&requests) {
-        values.insert("BUNDLE", fetch_bundle(&door, request)?);
-        text += &fill(template, &values)?;
-    }
     match global.output {
         Format::Json => print_json(&serde_json::json!({ "manifest": text })),
         Format::Text => write_out(&text),
     }
+}
+
+/// Fills in each template with a new bundle of its client.
+fn fill_with_bundles(
+    global: &Global,
+    volume: &str,
+    parts: &[(&str, Client)],
+    mut values: HashMap<&str, String>,
+) -> anyhow::Result<String> {
+    if std::io::stdout().is_terminal() {
+        let text = "the manifests contain private keys and are not printed to a terminal: add '| kubectl apply -f -'";
+        return Err(UsageError(text.to_owned()).into());
+    }
+    let door = playground::door_of(global)?;
+    let known = list_clients(&door)?;
+    let requests = parts.iter().map(|(_, client)| client.request(volume, &known));
+    let requests: Vec<AdminCall> = requests.collect::<anyhow::Result<_>>()?;
+    let mut text = String::new();
+    for ((template, _), request) in parts.iter().zip(&requests) {
+        values.insert("BUNDLE", fetch_bundle(&door, request)?.bundle.0);
+        text += &fill(template, &values)?;
+    }
+    Ok(text)
 }
 
 /// Validates the arguments, and returns the values of all placeholders but the bundle.
@@ -105,13 +117,6 @@ impl Client {
             bail!("client '{name}' exists with other rights: give another --name, or remove that client");
         }
         Ok(AdminCall::ClientReissue { name })
-    }
-}
-
-fn fetch_bundle(door: &Door, request: &AdminCall) -> anyhow::Result<String> {
-    match call(door, request)? {
-        AdminResult::Bundle(text) => Ok(text.bundle.0),
-        other => Err(unexpected(&other)),
     }
 }
 

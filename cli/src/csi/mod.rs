@@ -12,10 +12,12 @@
 //! | `operations` | running calls that may block, one at a time for each claim or target |
 //! | `request` | validating fields |
 //! | `quotas` | the quotas of claims |
+//! | `ca_rotation` | confirming the controller's new bundle |
 //! | `target` | bind mounts for pods |
 //! | `removal` | deleting a claim's tree |
 //! | `volume` | the node's mount, and the directories in it |
 
+mod ca_rotation;
 mod controller;
 mod identity;
 mod manifest;
@@ -56,6 +58,7 @@ pub fn run(global: &Global, command: &CsiCommand) -> anyhow::Result<Outcome> {
             let mount = VolumeMount::new(&plugin.volume, &plugin.mount)?;
             let identity = IdentityServer::new(IdentityService::new(&plugin.driver, mount.clone()));
             let controller = ControllerService::new(mount, Quotas::new(&plugin.volume, credentials)?);
+            ca_rotation::follow(credentials)?;
             server::serve(&plugin.endpoint, Routes::new(identity).add_service(ControllerServer::new(controller)))?;
         }
         CsiCommand::Node { plugin, node_id } => {

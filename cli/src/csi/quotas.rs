@@ -8,6 +8,8 @@ use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::quota::report::{QuotaOrder, QuotaRow, QuotaState};
 use brickfs_common::quota::{Limits, QuotaRefusal};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tonic::Status;
 
@@ -22,13 +24,15 @@ const POLL_MAX: Duration = Duration::from_millis(500);
 pub struct Quotas {
     volume: String,
     bundle: PathBuf,
+    /// The position in the bundle of the address that has answered last.
+    preferred: Arc<AtomicUsize>,
 }
 
 impl Quotas {
     /// Checks the bundle, but contacts no server.
     pub fn new(volume: &str, bundle: &Path) -> anyhow::Result<Quotas> {
         Away::open(bundle, None)?;
-        Ok(Quotas { volume: volume.to_owned(), bundle: bundle.to_owned() })
+        Ok(Quotas { volume: volume.to_owned(), bundle: bundle.to_owned(), preferred: Arc::default() })
     }
 
     /// The size of a claim, if it has one.
@@ -66,24 +70,39 @@ impl Quotas {
     }
 
     fn find(&self, id: &VolumeId) -> Result<Option<QuotaRow>, Status> {
-        match self.send(QuotaOrder::List { paths: vec![id.path().to_owned()] }) {
-            Err(status) if status.message().contains(NO_QUOTA) => Ok(None),
-            rows => Ok(rows?.into_iter().find(|row| row.state != QuotaState::Removing)),
-        }
+        let rows = self.send(QuotaOrder::List { paths: vec![id.path().to_owned()] })?;
+        Ok(rows.into_iter().find(|row| row.state != QuotaState::Removing))
     }
 
+    /// Asks one server after the other, because one that has lost the leader still takes connections. Every order is safe
+    /// to repeat.
     fn send(&self, order: QuotaOrder) -> Result<Vec<QuotaRow>, Status> {
         // The bundle is read each time, because its Secret changes with a CA rotation.
-        let rows = Away::open(&self.bundle, None).and_then(|away| {
-            let door = Door::Host { host: away.addresses().join(", "), away };
-            match call(door, &AdminCall::VolumeQuota { name: self.volume.clone(), order })? {
+        let away = Away::open(&self.bundle, None).map_err(|error| Status::unavailable(format!("{error:#}")))?;
+        let request = AdminCall::VolumeQuota { name: self.volume.clone(), order };
+        let (addresses, first, mut reasons) = (away.addresses(), self.preferred.load(Ordering::Relaxed), Vec::new());
+        for index in (first..first + addresses.len()).map(|index| index % addresses.len()) {
+            let host = &addresses[index];
+            let rows = call(Door::Host { host: host.clone(), away: away.at(vec![host.clone()]) }, &request);
+            let rows = rows.and_then(|result| match result {
                 AdminResult::Quotas(report) => Ok(report.quotas),
                 other => Err(unexpected(&other)),
-            }
-        });
-        rows.map_err(|error| match format!("{error:#}") {
-            message if message.contains(&QuotaRefusal::TooMany.to_string()) => Status::resource_exhausted(message),
-            message => Status::unavailable(message),
-        })
+            });
+            let answer = match rows.map_err(|error| format!("{error:#}")) {
+                Ok(rows) => Ok(rows),
+                Err(message) if message.contains(NO_QUOTA) => Ok(Vec::new()),
+                Err(message) if message.contains(&QuotaRefusal::TooMany.to_string()) => {
+                    Err(Status::resource_exhausted(message))
+                }
+                Err(message) => {
+                    reasons.push(message);
+                    continue;
+                }
+            };
+            self.preferred.store(index, Ordering::Relaxed);
+            return answer;
+        }
+        reasons.dedup();
+        Err(Status::unavailable(reasons.join("; ")))
     }
 }

@@ -10,7 +10,12 @@ use rustix::mount::UnmountFlags;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::time::Duration;
 use tonic::{Code, Status};
+
+/// A dead mount answers at once, because no process is involved.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Turns a failed system call into the status that tells Kubernetes whether to try again.
 pub trait OrStatus<T> {
@@ -131,10 +136,18 @@ impl VolumeMount {
         })
     }
 
-    /// Makes room for a new mount. A mount that works is an error.
+    /// Makes room for a new mount. A mount that works is an error. So is one that hangs, which may only be waiting for a server.
     pub fn detach_if_dead(&self) -> anyhow::Result<()> {
         while mount_on(&self.point)?.is_some_and(|mount| mount.fs_type == FS_TYPE) {
-            anyhow::ensure!(is_dead(&self.point), "{} is mounted already", self.point.display());
+            let (point, (sender, answer)) = (self.point.clone(), mpsc::channel());
+            std::thread::Builder::new().spawn(move || sender.send(is_dead(&point))).context("cannot start a thread")?;
+            let Ok(is_dead) = answer.recv_timeout(PROBE_TIMEOUT) else {
+                anyhow::bail!(
+                    "the earlier mount on {} does not answer: if its brickfs has ended, run 'umount -f' on it on the node",
+                    self.point.display()
+                );
+            };
+            anyhow::ensure!(is_dead, "{} is mounted already", self.point.display());
             detach(&self.point).with_context(|| format!("cannot detach the dead mount on {}", self.point.display()))?;
         }
         Ok(())

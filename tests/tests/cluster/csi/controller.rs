@@ -11,6 +11,7 @@ use brickfs_csi_proto::v1::{CreateVolumeRequest, Empty, ValidateRequest, VolumeC
 use brickfs_tests::case::{case, say};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::MOUNT;
+use brickfs_tests::nodes::name_of;
 use brickfs_tests::site::{VOLUME, WITHIN};
 use prost::Message as _;
 use rustix::fs::{Mode, OFlags};
@@ -181,6 +182,55 @@ fn no_name_or_link_leads_the_controller_out_of_a_claim() {
         ensure!(names_in(&driver.path("/"))? == ["csi", "static"] && names_in(&driver.path("/csi"))?.is_empty());
         ensure!(names_in(&on_host)? == ["kept"] && names_in(&on_volume)? == ["kept"]);
         driver.await_quotas(&[])
+    });
+}
+
+#[test]
+fn an_idle_controller_confirms_its_new_bundle_in_a_ca_rotation() {
+    case(MOUNT, |case| {
+        let driver = Driver::start(case, 1)?;
+        let (nodes, dir) = (&driver.site.nodes, &driver.site.dir);
+        let wait_for = |clients: usize| {
+            eventually_ok("the rotation reaches its next step", WITHIN, || {
+                let status = nodes.json(1, &["cluster", "rotate-ca", "status"])?;
+                let count = |key: &str| status[key].as_array().map(Vec::len);
+                ensure!(count("pending_nodes") == Some(0) && count("pending_clients") == Some(clients), "{status}");
+                Ok(())
+            })
+        };
+        nodes.json(1, &["cluster", "rotate-ca", "start"])?;
+        wait_for(2)?;
+        eventually_ok("the mount hears of the new CA", WITHIN, || {
+            ensure!(fs::read_to_string(dir.join("mount.log"))?.contains("client reissue"));
+            Ok(())
+        })?;
+        for name in ["mount", "controller"] {
+            let new = dir.join("new.bundle");
+            nodes.brickctl(1, &["client", "reissue", name, "--out", &new.display().to_string()])?.ok()?;
+            fs::rename(new, dir.join(format!("{name}.bundle")))?;
+        }
+        wait_for(0)?;
+        nodes.brickctl(1, &["cluster", "rotate-ca", "finish"])?.ok()?;
+        driver.create("after", MIB)?;
+        Ok(())
+    });
+}
+
+/// A node that was removed still completes the TLS handshake.
+#[test]
+fn the_controller_passes_over_a_server_that_has_no_leader() {
+    case(MOUNT, |case| {
+        let driver = Driver::start(case, 3)?;
+        let (nodes, bundle) = (&driver.site.nodes, driver.site.dir.join("controller.bundle"));
+        // The order of a bundle's addresses is random. Node 1 must come first.
+        let text = fs::read_to_string(&bundle)?;
+        let first = nodes.numbers().map(|node| nodes.address(node)).min_by_key(|address| text.find(address));
+        let (first, wanted) = (first.unwrap_or_default(), nodes.address(1));
+        fs::write(&bundle, text.split(first).map(|part| part.replace(wanted, first)).collect::<Vec<_>>().join(wanted))?;
+        nodes.brickctl(3, &["peer", "remove", &name_of(1)])?.ok()?;
+        // Kubernetes repeats the call too, while the other nodes elect a leader.
+        let id = eventually_ok("the claim is created", WITHIN, || Ok(driver.create("claim", MIB)?))?;
+        driver.check_quotas(&[(&id, MIB)])
     });
 }
 

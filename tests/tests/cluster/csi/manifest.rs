@@ -2,9 +2,10 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
+use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::run::{program, run};
-use brickfs_tests::site::{Site, VOLUME};
+use brickfs_tests::site::{Site, VOLUME, WITHIN};
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -69,5 +70,30 @@ fn the_manifests_hold_bundles_with_the_least_rights() {
         let error = manifest(&[&[VOLUME, "--image", "i", "--name", "taken"], &SIDECARS[..]].concat())?.refused(1)?;
         ensure!(error.contains("other rights") && clients(&site)? == before, "{error}");
         Ok(())
+    });
+}
+
+#[test]
+fn upgrades_need_no_bundles_and_a_ca_rotation_makes_room_for_more() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 1, 1)?;
+        let manifest =
+            |args: &[&str]| site.nodes.brickctl(1, &[&["csi", "manifest", VOLUME, "--image", "i"], args].concat());
+        let kinds = |text: &str| -> Vec<String> {
+            text.lines().filter_map(|line| line.strip_prefix("kind: ")).map(str::to_owned).collect()
+        };
+        let mut wanted = kinds(&manifest(&SIDECARS)?.ok()?);
+        wanted.retain(|kind| kind != "Secret");
+        let reissue = || site.nodes.brickctl(1, &["client", "reissue", "csi-data-mount"]);
+        for _ in 1..64 {
+            ensure!(reissue()?.code == Some(0));
+        }
+        for error in [manifest(&[])?.refused(1)?, reissue()?.refused(1)?] {
+            ensure!(error.contains("rotate-ca start") && !error.contains("remove"), "{error}");
+        }
+        let text = manifest(&[&SIDECARS[..], &["--no-secrets"]].concat())?.ok()?;
+        ensure!(kinds(&text) == wanted && text.matches("\n---\n").count() == wanted.len(), "{text}");
+        site.nodes.json(1, &["cluster", "rotate-ca", "start"])?;
+        eventually_ok("the new CA issues bundles", WITHIN, || manifest(&[])?.ok()).map(drop)
     });
 }

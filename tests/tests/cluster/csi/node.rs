@@ -3,7 +3,7 @@
 use super::driver::{
     DRIVER, Driver, MIB, capability, command, launch, names_in, publish_request, refused, unsupported_capabilities,
 };
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use brickfs_csi_proto::registration::{self, RegistrationStatus, registration_client::RegistrationClient};
 use brickfs_csi_proto::v1::node_client::NodeClient;
 use brickfs_csi_proto::v1::volume_capability::{Mode, Mount};
@@ -13,10 +13,12 @@ use brickfs_tests::case::case;
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::kernel_mounts;
 use brickfs_tests::needs::MOUNT;
+use brickfs_tests::process::{Process, state_of, worker_of};
 use brickfs_tests::run::run;
 use brickfs_tests::site::{WITHIN, errno};
 use prost::Message as _;
 use rustix::mount::MountFlags;
+use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
@@ -262,5 +264,24 @@ fn a_pod_can_end_while_calls_wait_for_a_server() {
         driver.unpublish(&id, &old)?;
         driver.site.nodes.resume(1)?;
         eventually("the abandoned call ends", WITHIN, || mounts_on(&new) == 1 && driver.publish(&id, &new).is_ok())
+    });
+}
+
+#[test]
+fn a_new_mount_pod_reports_an_earlier_mount_that_hangs() {
+    case(MOUNT, |case| {
+        let driver = Driver::start(case, 1)?;
+        let worker = worker_of(driver.mounter.pid().as_raw_pid().cast_unsigned());
+        let worker = Process::open(worker.context("no serving process")?)?;
+        worker.signal(Signal::STOP)?;
+        let threads = format!("/proc/{}/task", worker.pid());
+        let is_stopped = |id: &String| id.parse().ok().and_then(state_of) == Some('T');
+        let has_stopped = || names_in(threads.as_ref()).is_ok_and(|ids| ids.iter().all(is_stopped));
+        let ran = eventually("it has stopped", WITHIN, has_stopped)
+            .and_then(|()| run(&mut command(&driver.site.dir, "mount")?));
+        worker.signal(Signal::CONT)?;
+        ensure!(ran?.refused(1)?.contains("umount -f"));
+        driver.create("still-mounted", MIB)?;
+        Ok(())
     });
 }
