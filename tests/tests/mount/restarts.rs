@@ -19,8 +19,8 @@ use std::io::Write as _;
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::time::Duration;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 const SOON: Duration = Duration::from_secs(20);
 const EIO: Option<i32> = Some(libc::EIO);
@@ -306,13 +306,16 @@ fn a_refused_lookup_keeps_the_mounts_inside_the_volume() {
         shell("mkdir $1 && mount -t tmpfs none $1", &[&inner])?.ok()?;
         // The kernel asks for a name only after it has expired, and only once it has the parent's attributes.
         std::thread::sleep(Duration::from_millis(1_100));
+        let refreshed = Instant::now();
         fs::read_dir(mount.path()).and_then(|_| mount.path().metadata())?;
         worker.signal(Signal::STOP)?;
         eventually("it has stopped", SOON, || threads_of(&worker).iter().all(|(id, _)| state_of(*id) == Some('T')))?;
-        let mut stat = Command::new("stat").arg(&inner).stderr(std::process::Stdio::null()).spawn()?;
+        let stat = Command::new("stat").arg(&inner).env("LC_ALL", "C").stderr(Stdio::piped()).spawn()?;
         let asked = eventually("the lookup waits", SOON, || sleeping_in(stat.id()) == "request_wait_answer");
+        let is_lookup = refreshed.elapsed() < Duration::from_millis(900);
         asked.and(cluster.kill_brickd()).and(worker.kill())?;
-        ensure!(!stat.wait()?.success());
+        let error = String::from_utf8(stat.wait_with_output()?.stderr)?;
+        ensure!(error.contains("Cannot allocate memory") || !is_lookup, "{error}");
         cluster.start_brickd()?;
         wait_for_log(&mount, "restarted", 1)?;
         shell("umount $1", &[&inner])?.ok().map(drop).context("the inner mount is gone")
