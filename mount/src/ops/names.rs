@@ -9,6 +9,7 @@ use crate::kernel::Told;
 use crate::prefetch::Action;
 use crate::promise::wait_for;
 use crate::state::{Answered, plain_open};
+use crate::tables::Asked;
 use crate::tables::object_of;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind};
@@ -52,6 +53,7 @@ impl Fs {
                 (state.after_moved_dirs(caller.pid, parent, attr), pinned)
             });
             wait_for(moved).await;
+            let (asked, is_pinned) = (found.asked, pinned.is_some());
             if let Some(attr) = pinned {
                 match Box::pin(self.pin(caller, attr)).await {
                     Ok(newer) => found = newer.unwrap_or(found),
@@ -64,8 +66,14 @@ impl Fs {
                     Err(_) => {}
                 }
             }
-            return self.enter(caller, (parent, name), found).await;
+            let told = self.enter(caller, (parent, name), found).await?;
+            return Ok(if is_pinned { self.no_longer_than(asked, told) } else { told });
         }
+    }
+
+    /// Newer attributes do not show that a name still leads to their object, so it expires by the time of its own request.
+    fn no_longer_than(self: &Arc<Self>, asked: Asked, told: Told) -> Told {
+        Told { ttl: told.ttl.min(self.with(|state| state.tables.remaining(asked, state.now()))), ..told }
     }
 
     /// Asks the servers for a name. If programs open what they look up in the directory, the request opens the file too.
@@ -127,7 +135,8 @@ impl Fs {
             None => {
                 self.barrier(caller, Operation::Lookup(self.with(|state| state.tables.ino(&attr.gfid)))).await?;
                 let newer = self.call(caller, Fop::GetAttr { object: object_of(attr) }).await?;
-                newer.attr().map(|attr| self.with(|state| state.enter(name, attr, newer.asked)))?
+                let told = newer.attr().map(|attr| self.with(|state| state.enter(name, attr, newer.asked)))?;
+                self.no_longer_than(asked, told)
             }
         };
         wait_for(self.with(|state| state.after_drops(told.ino))).await;

@@ -163,3 +163,22 @@ fn of_hard_links_and_exchanged_names_nothing_old_is_told() {
     rig.answer(gone(root_attr(3)));
     assert!(!rig.is_answered_here(rig.get_attr(one)), "its name is file21 since the exchange");
 }
+
+#[test]
+fn newer_attributes_do_not_extend_the_life_of_a_name() {
+    let rig = Rig::new();
+    let (ino, handle) = rig.open_file(8);
+    *lock(&rig.machine.now) += Duration::from_secs(2);
+    let found = rig.look_up(ROOT, "link");
+    *lock(&rig.machine.now) += Duration::from_millis(900);
+    // The write outdates the attributes that come with the name.
+    let written = rig.write(ino, handle, 0, b"x");
+    rig.answer(with(attr(8, Kind::File, 0)));
+    let write = FopReply { result: Ok(Answer::Written { count: 1, offset: 0 }), ..with(attr(8, Kind::File, 1)) };
+    assert!(matches!(rig.answer(write), Fop::Write { .. }));
+    written.take().unwrap();
+    assert!(matches!(rig.answer(with(attr(8, Kind::File, 1))), Fop::GetAttr { .. }));
+    let told = found.take().unwrap();
+    assert_eq!(told.attr.size, 1);
+    assert!(told.ttl <= Duration::from_millis(100), "{:?}", told.ttl);
+}
