@@ -100,7 +100,9 @@ fn a_new_descriptor_s_fsync_reports_the_writes_that_were_queued() {
 fn the_first_syncfs_flushes_the_volume_and_fails() {
     let rig = Saved::default().start(1);
     let first = ask!(rig, sync_all(ME));
-    assert!(matches!(rig.answer(done()), Fop::SyncFs));
+    for _set in 0..2 {
+        assert!(matches!(rig.answer(done()), Fop::SyncFs));
+    }
     assert_eq!((first.take(), ask!(rig, sync_all(ME)).take()), (Err(Errno::EIO), Ok(())));
 }
 
