@@ -103,10 +103,9 @@ impl<'a> Cycle<'a> {
         Ok(record)
     }
 
-    /// Gives up an unfinished cycle for one that compares everything. It asks before it takes over other data.
+    /// Gives up an unfinished cycle for one that compares everything. It asks first, because that deletes what others have written.
     pub fn begin_verify(&self, global: &Global) -> anyhow::Result<()> {
-        let has_record = self.target.record().is_ok_and(|record| record.is_some_and(|record| self.is_own(&record)));
-        if !has_record && self.snapshots_of(self.target_site)?.is_empty() && !self.target.is_empty()? {
+        if !self.target.is_empty()? {
             let (source, target) = (&self.options.ends.volume, &self.options.ends.target);
             confirm(
                 global,
@@ -119,8 +118,15 @@ impl<'a> Cycle<'a> {
         self.begin(None).map(drop)
     }
 
-    /// Runs or continues a cycle, and returns the name of its snapshots.
+    /// Copies the source as it is now, and returns the name of its snapshots. An unfinished cycle has an older state, so it is
+    /// completed first and followed by another.
     pub fn run(&self, meter: &Meter) -> anyhow::Result<String> {
+        let earlier = names(self.source_site.settle()?.snapshots);
+        let name = self.run_once(meter)?;
+        if earlier.contains(&name) { self.run_once(meter) } else { Ok(name) }
+    }
+
+    fn run_once(&self, meter: &Meter) -> anyhow::Result<String> {
         // A snapshot that an earlier attempt has requested must not meet this one's changes.
         self.target_site.settle()?;
         self.expire()?;
@@ -215,7 +221,7 @@ impl<'a> Cycle<'a> {
         {
             self.source_site.delete([record.new.clone()])?;
             bail!(
-                "the source has an unfinished copy from another mirror, or the name '/{HOLDING}': finish or remove that"
+                "another mirror is writing to the source: try again after its cycle; if none is, rename '/{HOLDING}'"
             );
         }
         self.target.remove_from_root(HOLDING)?;

@@ -48,7 +48,7 @@ fn door_to(typed: &str, volume: &str, bundle: Option<&Path>) -> anyhow::Result<D
     let hosts = hosts.map_err(|error| UsageError(error.to_string()))?;
     let Installed { file, bundle } = bundle.map_or_else(|| bundle_for(&hosts, volume), Installed::read)?;
     ensure!(
-        bundle.rights().manage && !bundle.volume.as_deref().is_some_and(|own| own != volume),
+        bundle.rights().manage && bundle.volume.as_deref().is_none_or(|own| own == volume),
         "client '{}' cannot take snapshots of the target: add one with '--volume {volume} --manage'",
         bundle.name
     );

@@ -56,7 +56,8 @@ pub fn remember(ends: &MirrorEnds, outcome: Result<&str, &anyhow::Error>) {
         let mut file = tempfile::NamedTempFile::new_in(&ends.state_dir)?;
         file.write_all(&serde_json::to_vec(&last)?)?;
         file.as_file().sync_all()?;
-        anyhow::Ok(drop(file.persist(file_of(ends))?))
+        file.persist(file_of(ends))?;
+        anyhow::Ok(())
     };
     if let Err(error) = store() {
         eprintln!("brickctl: warning: 'mirror status' will not show this cycle: {}: {error}", ends.state_dir.display());

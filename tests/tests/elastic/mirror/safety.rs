@@ -51,13 +51,14 @@ fn other_data_on_the_target_is_refused_until_verify_replaces_it() {
         edit(&source, "rmdir dir/sub")?;
         for _ in 0..2 {
             ensure!(sites.mirror("run")?.refused(1)?.contains("--verify"));
+            ensure!(sites.mirror("run --verify")?.refused(2)?.contains("confirm with -y"));
             ensure!(edit(&target, "cat dir/sub/theirs")? == "theirs\n");
         }
-        sites.cycle("run --verify")?;
+        sites.cycle("run --verify -y")?;
         edit(&target, "echo theirs >theirs")?;
         ensure!(sites.mirror("run")?.refused(1)?.contains("root of the target"));
         edit(&target, "rm theirs; printf x | dd of=same conv=notrunc; touch -r ../../near/live/same same")?;
-        ensure!(sites.cycle("run --verify")?["sent_bytes"] == 64 << 10);
+        ensure!(sites.cycle("run --verify -y")?["sent_bytes"] == 64 << 10);
         // The recovery from a power loss can add this after a cycle has ended.
         edit(&target, "mkdir lost+found; echo leftover >lost+found/file")?;
         sites.cycle("run")?;
@@ -129,7 +130,7 @@ fn damage_on_the_target_is_repaired_and_damage_on_the_source_spares_the_copy() {
             &sites.far,
             "cp -p rotten ../times && printf x | dd of=rotten conv=notrunc && touch -r ../times rotten",
         )?;
-        sites.cycle("run --verify")?;
+        sites.cycle("run --verify -y")?;
         behind_its_back(&sites.near, "setfattr -n trusted.brickfs.meta -v broken lost")?;
         let line = sites.mirror("run")?.refused(1)?;
         ensure!(line.contains("'lost'") && line.contains("Input/output error"), "{line}");

@@ -12,6 +12,7 @@ use brickfs_tests::run::shell;
 use brickfs_tests::tree::make_tree;
 use rustix::process::Signal;
 use std::fs::{self, File};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
@@ -46,7 +47,9 @@ fn only_changed_blocks_travel_to_a_striped_target_and_an_interrupted_copy_resume
         ensure!(started.elapsed() > Duration::from_millis(1_800), "the limit does not hold");
         Process::open(mirror.id())?.signal(Signal::TERM)?;
         ensure!(mirror.wait()?.code() == Some(1) && sites.far.snapshots()?.is_empty());
+        edit("echo late >late")?;
         let resumed = sites.cycle("run")?;
+        ensure!(sites.compare(resumed["snapshot"].as_str().context("no name")?)?.0.contains_key(Path::new("late")));
         ensure!(resumed["sent_bytes"].as_u64().is_some_and(|bytes| bytes < 16 * MIB), "{resumed}");
 
         edit("mkdir moved && mv tree moved/elsewhere && mv image.sparse disk.sparse && ln disk.sparse moved/link")?;
