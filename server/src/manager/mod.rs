@@ -353,7 +353,7 @@ impl Manager {
 
     /// How things are, as the answer to a call; for a change, after it.
     fn answer(&self, call: AdminCall, caller: &str) -> anyhow::Result<AdminResult> {
-        let node = self.node.clone();
+        let (node, made_by) = (self.node.clone(), caller.to_owned());
         let resize_status =
             |name, bricks| resize::resize_status(self, name, bricks).map(|it| AdminResult::Resize(it.into()));
         Ok(match call {
@@ -395,12 +395,12 @@ impl Manager {
                 AdminResult::Options(option_values(&self.volume(&name)?.map.options, key.as_deref())?)
             }
             AdminCall::VolumeStop { .. } | AdminCall::VolumeDelete { .. } => AdminResult::Done {},
+            AdminCall::ClientRemove { .. } => AdminResult::Done {},
             AdminCall::VolumeSet { .. } | AdminCall::VolumeReset { .. } => AdminResult::Done {},
             AdminCall::VolumeResetSet { .. } | AdminCall::VolumeResetBrick { .. } => AdminResult::Done {},
             AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => AdminResult::Done {},
             AdminCall::PeerRemove { .. } | AdminCall::ClusterRestore { .. } => AdminResult::Done {},
-            AdminCall::ClientAdd { .. } | AdminCall::ClientRemove { .. } => AdminResult::Done {},
-            AdminCall::FleetClientAdd { .. } => AdminResult::Done {},
+            AdminCall::ClientAdd { .. } | AdminCall::FleetClientAdd { .. } => AdminResult::Done {},
             AdminCall::ClientReissue { name } => AdminResult::Bundle(self.block_on(clients::reissue(node, name))??),
             AdminCall::RotateCaStart { .. } | AdminCall::RotateCaStatus {} | AdminCall::RotateCaFinish { .. } => {
                 AdminResult::Ca(self.block_on(ca_rotation::report(node))??)
@@ -415,7 +415,6 @@ impl Manager {
             AdminCall::PeerCanStop { node } => AdminResult::CanStop(stopping::check::run(self, node.as_deref())?),
             AdminCall::PeerList {} => AdminResult::Peers(reports::peer_list(&self.node)?),
             AdminCall::PeerToken { valid_s } => {
-                let made_by = caller.to_owned();
                 AdminResult::Token(self.block_on(async move { node.make_token(valid_s, made_by).await })??)
             }
             AdminCall::PeerJoin { address, token } => {

@@ -114,14 +114,13 @@ fn describe(call: &AdminCall) -> Option<String> {
         }
         AdminCall::PeerRemove { node } => format!("peer remove {node}"),
         AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } => {
-            let flags = [(is_admin, " --admin"), (read_only, " --ro"), (squash_root, " --squash-root")];
-            let [admin, ro, squash] = flags.map(|(is_set, text)| if *is_set { text } else { "" });
+            let (admin, ro) = (flag("admin", *is_admin), flag("ro", *read_only));
+            let squash = flag("squash-root", *squash_root);
             format!("client add {name}{admin}{}{ro}{}{squash}", option("volume", volume), option("subdir", subdir))
         }
         AdminCall::FleetClientAdd { name, volume, read_only, subdir, squash_root, shared, manage } => {
-            let flags =
-                [(read_only, " --ro"), (squash_root, " --squash-root"), (shared, " --shared"), (manage, " --manage")];
-            let flags = flags.map(|(is_set, text)| if *is_set { text } else { "" }).concat();
+            let flags = [("ro", read_only), ("squash-root", squash_root), ("shared", shared), ("manage", manage)];
+            let flags = flags.map(|(name, is_set)| flag(name, *is_set)).concat();
             format!("client add {name}{}{}{flags}", option("volume", volume), option("subdir", subdir))
         }
         AdminCall::ScraperAdd { name } => format!("client add {name} --metrics"),
@@ -143,6 +142,11 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeSync { .. } => return None,
         AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeJobs { .. } => return None,
     })
+}
+
+/// A flag as it is typed, after a space, if it is set.
+fn flag(name: &str, is_set: bool) -> String {
+    if is_set { format!(" --{name}") } else { String::new() }
 }
 
 /// An option as it is typed, after a space, if it has a value.

@@ -32,13 +32,17 @@ impl Program {
         while !self.is_over.load(SeqCst) {
             let Ok(mut opened) = open() else { continue };
             while let Some(number) = numbers.next().filter(|number| store(&mut opened, *number).is_ok()) {
-                self.synced.lock().unwrap().push(number);
+                self.synced().push(number);
             }
         }
     }
 
+    fn synced(&self) -> std::sync::MutexGuard<'_, Vec<u64>> {
+        self.synced.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+
     fn count(&self) -> usize {
-        self.synced.lock().unwrap().len()
+        self.synced().len()
     }
 
     fn check(&self, stored: impl Iterator<Item = impl AsRef<str>>) -> anyhow::Result<()> {
@@ -46,7 +50,7 @@ impl Program {
         stored.sort_unstable();
         let doubled = stored.windows(2).find(|pair| pair[0] == pair[1]);
         ensure!(doubled.is_none(), "stored twice: {doubled:?}");
-        let lost = self.synced.lock().unwrap().iter().copied().find(|number| stored.binary_search(number).is_err());
+        let lost = self.synced().iter().copied().find(|number| stored.binary_search(number).is_err());
         ensure!(lost.is_none(), "synced and lost: {lost:?}");
         Ok(())
     }
