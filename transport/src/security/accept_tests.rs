@@ -182,11 +182,17 @@ async fn one_client_gets_so_many_connections_and_no_more() {
         listen_with(ServerTls::new(&server).unwrap(), Limits { of_client_max: 2, ..Limits::default() }).await;
     let tls = ClientTls::member(&client, None).unwrap();
     let (_one, two) = (talk(&listener, tls.clone()).await.unwrap(), talk(&listener, tls.clone()).await.unwrap());
-    assert!(talk(&listener, tls.clone()).await.is_err());
+    // A connection that is turned away gets the start of HTTP/2 instead of an echo.
+    let address = listener.address;
+    let is_served = async || {
+        let (mut stream, mut answer) = (connect(address, None, &tls, LIMIT).await.unwrap().0, [0; 4]);
+        stream.write_all(b"ping").await.is_ok() && stream.read_exact(&mut answer).await.is_ok() && answer == *b"ping"
+    };
+    assert!(!is_served().await);
     assert!(listener.refused.recv().await.unwrap().starts_with("this client has 2 connections"));
     drop(two);
     // The place is free once the server has seen the end.
-    while talk(&listener, tls.clone()).await.is_err() {}
+    while !is_served().await {}
 }
 
 #[tokio::test]
