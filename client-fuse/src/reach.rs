@@ -19,7 +19,7 @@ pub struct Connected {
     pub volume: Volume,
     /// The source that the kernel is to show.
     pub source: String,
-    /// A line for whoever mounts it.
+    /// A warning for the terminal and the log.
     pub warning: Option<String>,
 }
 

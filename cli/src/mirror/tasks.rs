@@ -1,7 +1,7 @@
 //! Runs the tasks of one pass over a tree on many threads, to hide the distance to the target.
 //!
-//! One thread walks the tree in a fixed order and submits tasks. A task holds its node, and a node holds its parent. Whoever lets
-//! go of a node last *finishes* it, so a directory is finished after everything in it. The oldest task that has not ended gives
+//! One thread walks the tree in a fixed order and submits tasks. A task holds its node, and a node holds its parent. The last
+//! thread to release a node *finishes* it, so a directory is finished after everything in it. The oldest task that has not ended gives
 //! the [`Position`] from which an interrupted pass resumes.
 
 use anyhow::{Context as _, anyhow, ensure};
