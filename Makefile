@@ -32,6 +32,8 @@ TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.
   mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap smbclient:smbclient nfs-ls:libnfs-utils
 # The NFS and SMB servers, which are unpacked instead of installed.
 GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin
+# GlusterFS, whose bricks the adoption test takes over. It is unpacked too.
+GLUSTERFS_PACKAGES := glusterfs-server glusterfs-client glusterfs-cli glusterfs-common
 # What 'make kubernetes-test' runs, from conda-forge and from Debian. All of it is unpacked into target/tools.
 KUBERNETES_CONDA := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-client=1.34 etcd grpcurl
 KUBERNETES_DEBIAN := containerd runc busybox-static
@@ -158,7 +160,7 @@ define install_tools
 endef
 
 # The tools that need no compiler.
-downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine $(TOOLS)/gateways $(TOOLS)/dovecot
+downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine $(TOOLS)/gateways $(TOOLS)/dovecot $(TOOLS)/glusterfs
 
 tools: nextest deb-tools downloads
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
@@ -182,14 +184,19 @@ $(TOOLS)/bin/promtool:
 	@rm -rf $(TOOLS)/promtool
 
 # Debian's packages would start these servers on this machine, so only their libraries are installed. Samba's programs
-# work only with the same version of its libraries, so those are unpacked too.
+# work only with the same version of its libraries, so those are unpacked too. The libraries of GlusterFS are only
+# unpacked, and their names depend on Debian's release.
+libraries_of = apt-cache depends $(1) | sed -n 's/^ *Depends: \(lib.*\)$$/\1/p' | sort -u
+GLUSTERFS_LIBRARY := '^lib\(gf\|gluster\)'
 $(TOOLS)/gateways: SERVERS := $(GATEWAY_PACKAGES) samba-libs
 $(TOOLS)/gateways: LIBRARIES := libldb2 libwbclient0
 $(TOOLS)/dovecot: SERVERS := dovecot-core
-$(TOOLS)/gateways $(TOOLS)/dovecot:
+$(TOOLS)/glusterfs: SERVERS := $(GLUSTERFS_PACKAGES)
+$(TOOLS)/glusterfs: LIBRARIES := $$($(call libraries_of,$(GLUSTERFS_PACKAGES)) | grep $(GLUSTERFS_LIBRARY))
+$(TOOLS)/gateways $(TOOLS)/dovecot $(TOOLS)/glusterfs:
 	@echo "unpacking: $(SERVERS) (in $@)"
 	@apt-get update -qq && $(APT_INSTALL) --no-upgrade \
-	  $$(apt-cache depends $(SERVERS) | sed -n 's/^ *Depends: \(lib.*\)$$/\1/p' | sort -u) >/dev/null
+	  $$($(call libraries_of,$(SERVERS) $(LIBRARIES)) | grep -v $(GLUSTERFS_LIBRARY)) >/dev/null
 	@set -e; rm -rf $@.new; mkdir -p $@.new; cd $@.new; \
 	apt-get download -qq -o APT::Sandbox::User=root $(SERVERS) $(LIBRARIES); \
 	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done; \
