@@ -1,6 +1,7 @@
 //! What `brickctl` asks of `brickd` and what it gets: the JSON inside the unary admin call.
 
 use crate::activity::{ActivityReport, MountVersion, View};
+use crate::cluster::adoption::{AdoptOrder, AdoptionReport};
 use crate::cluster::backup::{BackupText, Restored};
 use crate::cluster::heal_report::{HealAction, HealInfo, HealJob};
 use crate::cluster::report::{ClusterReport, RaftReport};
@@ -39,6 +40,15 @@ pub enum AdminCall {
         block_bytes: Option<u64>,
         force: bool,
         bricks: Vec<String>,
+    },
+    /// Begins an adoption on the node of its directory, or finds the same one running there.
+    VolumeAdopt {
+        order: AdoptOrder,
+    },
+    /// The progress of the adoption of `brick` that reports under `job`.
+    VolumeAdoptJob {
+        brick: String,
+        job: u64,
     },
     VolumeStart {
         name: String,
@@ -311,6 +321,8 @@ impl AdminCall {
             AdminCall::VolumeQuota { order, .. } => !matches!(order, QuotaOrder::List { .. }),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => false,
             AdminCall::VolumeJobs { .. } => false,
+            // The directory holds the ID of its volume, so a repeated adoption creates no second one.
+            AdminCall::VolumeAdopt { .. } | AdminCall::VolumeAdoptJob { .. } => false,
             AdminCall::VolumeLocate { .. } | AdminCall::MountVersions {} | AdminCall::PeerCanStop { .. } => false,
             AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => false,
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => false,
@@ -342,6 +354,8 @@ pub enum AdminResult {
     Resize(Box<ResizeStatus>),
     /// To `VolumeSurvey`.
     Survey(SurveyAnswer),
+    /// To `VolumeAdopt` and `VolumeAdoptJob`.
+    Adoption(AdoptionReport),
     /// To `VolumeJobs`.
     Jobs(crate::jobs::JobReport),
     /// To `VolumeScrub` and `VolumeScrubStatus`.

@@ -2,6 +2,7 @@
 
 pub mod address;
 pub mod admin;
+pub mod adoption;
 pub mod backup;
 pub mod ca_rotation;
 pub mod client_paths;

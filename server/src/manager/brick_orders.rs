@@ -10,6 +10,7 @@ use crate::brick::host::status::BrickStatus;
 use crate::brick::records::findings;
 use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::addresses::Announcement;
+use crate::manager::adoption;
 use crate::manager::brick_path::BrickPath;
 use crate::manager::client_paths;
 use crate::manager::create::{self, Order, Site};
@@ -26,6 +27,7 @@ use crate::manager::scrub::commands::{FileOnBrick, accept_here, list_here};
 use crate::manager::snapshots::space;
 use crate::manager::{CommandId, Manager, replace};
 use anyhow::{Context as _, bail};
+use brickfs_common::cluster::adoption::AdoptOrder;
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
@@ -182,6 +184,18 @@ pub enum BrickOrder {
     },
     /// Answers the brick and the number of each image that is known to lack a file. Since 0.4.0.
     IncompleteImages {},
+    /// Begin an adoption. Answers an `AdoptionReport`. Since cluster version 8.
+    Adopt {
+        /// Its arguments.
+        order: AdoptOrder,
+        /// The node waits until its cluster state is at least this recent.
+        applied: u64,
+    },
+    /// Answers the `AdoptionReport` of an adoption that has begun. Since cluster version 8.
+    AdoptJob {
+        /// The number in its first report.
+        job: u64,
+    },
     /// A question or order about mounts.
     Activity(ActivityOrder),
     /// The Raft leader is stopping: start an election. Answers whether the node did.
@@ -198,6 +212,8 @@ impl BrickOrder {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
             BrickOrder::StoreChecksums { .. } | BrickOrder::IncompleteImages {} => None,
             BrickOrder::HeldSpace { .. } | BrickOrder::WithoutReflinks { .. } => None,
+            BrickOrder::Adopt { order, .. } => (!order.check).then(|| format!("adoption of {}", order.brick)),
+            BrickOrder::AdoptJob { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
@@ -280,6 +296,10 @@ impl Manager {
                 self.state_of(applied)?.volume_by_id(volume),
             ))?,
             BrickOrder::IncompleteImages {} => serde_json::to_vec(&self.bricks.host().images().damage.incomplete())?,
+            BrickOrder::Adopt { order, applied } => {
+                serde_json::to_vec(&adoption::begin_here(self, &*self.state_of(applied)?, order)?)?
+            }
+            BrickOrder::AdoptJob { job } => serde_json::to_vec(&adoption::poll_here(self, job)?)?,
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Settle { volume, applied } => {

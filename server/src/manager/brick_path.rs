@@ -74,6 +74,22 @@ pub fn check_brick_but(
     force: bool,
     but: Option<BrickId>,
 ) -> anyhow::Result<CheckedBrick> {
+    let checked = locate_brick(brick, state, but)?;
+    if checked.existing.is_some() {
+        check_contents(&checked.brick, state)?;
+    }
+    if !force && checked.device == fs::metadata("/").context("cannot stat /")?.dev() {
+        bail!(
+            "brick {} is on the root file system, which a full volume would fill: give a directory on a disk of its own, \
+             or --force",
+            checked.brick
+        );
+    }
+    Ok(checked)
+}
+
+/// Checks the place of a brick, but neither its contents nor its file system.
+pub fn locate_brick(brick: BrickPath, state: &ClusterState, but: Option<BrickId>) -> anyhow::Result<CheckedBrick> {
     let path = Path::new(&brick.path);
     let (Some(parent), Some(last)) = (path.parent(), path.file_name()) else { bail!("brick {brick}: not a path") };
     let parent_meta = match fs::metadata(parent) {
@@ -94,16 +110,7 @@ pub fn check_brick_but(
     };
     check_against_bricks(&brick, &resolved, state, but)?;
     check_ancestors(&brick, &resolved)?;
-    if existing.is_some() {
-        check_contents(&brick, state)?;
-    }
     let device = existing.as_ref().map_or(parent_meta.dev(), |meta| meta.dev());
-    if !force && device == fs::metadata("/").context("cannot stat /")?.dev() {
-        bail!(
-            "brick {brick} is on the root file system, which a full volume would fill: give a directory on a disk of \
-             its own, or --force"
-        );
-    }
     let statvfs = rustix::fs::statvfs(if existing.is_some() { path } else { parent })?;
     Ok(CheckedBrick {
         resolved,

@@ -14,6 +14,7 @@
 mod activity;
 mod addresses;
 mod admin_versions;
+mod adoption;
 pub mod backup;
 mod brick_orders;
 mod brick_path;
@@ -104,6 +105,7 @@ pub struct Manager {
     heals: heal::Jobs,
     prechecks: heal::precheck::Prechecks,
     surveys: Surveys,
+    adoptions: adoption::Adoptions,
     measurements: snapshots::space::Measurements,
     scrubber: Arc<scrub::Scrubber>,
 }
@@ -128,6 +130,7 @@ impl Manager {
             heals,
             prechecks: Default::default(),
             surveys: Surveys::default(),
+            adoptions: Default::default(),
             measurements: Default::default(),
             scrubber,
         })
@@ -275,7 +278,8 @@ impl Manager {
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => bail!("needs checks first"),
             AdminCall::VolumeQuota { .. } | AdminCall::Snapshot { .. } => bail!("needs checks first"),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => bail!("not a change"),
-            AdminCall::VolumeJobs { .. } => bail!("not a change"),
+            AdminCall::VolumeJobs { .. } | AdminCall::VolumeAdopt { .. } => bail!("not a change"),
+            AdminCall::VolumeAdoptJob { .. } => bail!("not a change"),
             AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => bail!("not a change"),
             AdminCall::Node {} | AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => bail!("not a change"),
             AdminCall::VolumeStatus { .. } | AdminCall::VolumeGet { .. } | AdminCall::PeerList {} => {
@@ -368,6 +372,8 @@ impl Manager {
             AdminCall::VolumeStatus { name } | AdminCall::VolumeStart { name } => {
                 AdminResult::Status(reports::volume_status(self, &name)?)
             }
+            AdminCall::VolumeAdopt { order } => AdminResult::Adoption(adoption::begin(self, order)?),
+            AdminCall::VolumeAdoptJob { brick, job } => AdminResult::Adoption(adoption::poll(self, &brick, job)?),
             AdminCall::VolumeLocate { name, path } => AdminResult::Location(locate::run(self, &name, &path)?),
             AdminCall::VolumeActivity { name, view } => AdminResult::Activity(activity::report(self, &name, view)?),
             AdminCall::VolumeEvict { name, mount } => AdminResult::Activity(activity::evict(self, &name, mount)?),
@@ -447,7 +453,8 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeHealBegin { .. } | AdminCall::VolumeQuota { .. } | AdminCall::Snapshot { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
         AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::FleetClientAdd { .. } => true,
-        AdminCall::VolumeHealJob { .. } => false,
+        AdminCall::VolumeHealJob { .. } | AdminCall::VolumeAdoptJob { .. } => false,
+        AdminCall::VolumeAdopt { .. } => true,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
         AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,
         AdminCall::VolumeResetBrick { .. } | AdminCall::PeerCanStop { .. } => true,

@@ -74,6 +74,8 @@ impl Admin for AdminService {
 fn describe(call: &AdminCall) -> Option<String> {
     Some(match call {
         AdminCall::VolumeCreate { name, bricks, .. } => format!("volume create {name} ({} bricks)", bricks.len()),
+        AdminCall::VolumeAdopt { order } if !order.check => format!("volume adopt {} {}", order.name, order.brick),
+        AdminCall::VolumeAdopt { .. } | AdminCall::VolumeAdoptJob { .. } => return None,
         AdminCall::VolumeStart { name } => format!("volume start {name}"),
         AdminCall::VolumeStop { name } => format!("volume stop {name}"),
         AdminCall::VolumeDelete { name } => format!("volume delete {name}"),

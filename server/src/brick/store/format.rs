@@ -179,6 +179,13 @@ pub fn initialise(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -
 /// Makes the directory of ours, without its `format`.
 pub fn make_dot_dir(dot: &Path) -> anyhow::Result<()> {
     fs::create_dir(dot).with_context(|| format!("cannot make {}", dot.display()))?;
+    // New files are created below it, and must not inherit a default ACL from the brick's directory.
+    for acl in ["system.posix_acl_default", "system.posix_acl_access"] {
+        match fs::lremovexattr(dot, acl) {
+            Ok(()) | Err(rustix::io::Errno::NODATA | rustix::io::Errno::OPNOTSUPP) => {}
+            Err(error) => return Err(error).with_context(|| format!("cannot remove the ACL of {}", dot.display())),
+        }
+    }
     fs::chmod(dot, Mode::from_raw_mode(0o700))?;
     for name in ["handles", "orphans", "limbo", "claims", "tmp", "pending", "commits", "parked", "clients"] {
         fs::create_dir(dot.join(name))?;

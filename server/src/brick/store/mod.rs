@@ -4,12 +4,14 @@
 //!
 //! A store looks things up and applies effects. It decides nothing, and one thread uses it at a time.
 
+pub mod adopt;
 pub mod checksums;
 pub mod condition;
 mod feed;
 pub mod files;
 pub mod format;
 pub mod fs;
+mod gfids;
 pub mod heal;
 pub mod images;
 pub mod log;

@@ -28,8 +28,6 @@ use std::sync::Arc;
 const DAMAGE_LINES_MAX: usize = 100;
 /// Directories that are shown above a name in a message.
 const SHOWN_DEPTH_MAX: usize = 64;
-/// Objects that get the same two first gfid bytes before the next handle directory is used.
-const BUCKET_OBJECTS: u32 = 512;
 
 impl WritableStore for PosixStore {
     fn open_writable(&mut self, gfid: &Gfid) -> Result<Arc<dyn WritableFile>, Errno> {
@@ -191,17 +189,8 @@ impl BrickStore for PosixStore {
         self.log.records()
     }
 
-    /// Objects of one brick share the first two bytes by the hundred, so that handles do not each need a
-    /// directory of their own. The inode number repeats these bytes (`inode_numbers`), and 90 bits are random.
     fn choose_gfid(&mut self) -> Gfid {
-        let mut id = fs::random(&self.root).to_be_bytes();
-        if self.bucket.1.is_multiple_of(BUCKET_OBJECTS) {
-            self.bucket = ([id[0], id[1]], 0);
-        }
-        self.bucket.1 += 1;
-        id[..2].copy_from_slice(&self.bucket.0);
-        id[8..10].copy_from_slice(&self.bucket.0);
-        brickfs_common::stripes::with_piece(Gfid(id), 0)
+        self.gfids.next(fs::random(&self.root))
     }
 
     fn entry(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Meta>, Errno> {

@@ -69,6 +69,7 @@ use crate::brick::records::effect::Stamp;
 use crate::brick::records::meta::{META_LEN_MAX, META_LEN_USUAL, META_XATTR, Meta, MetaError};
 use crate::brick::store::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_compact_meta, has_stripes};
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::gfids::GfidSource;
 use crate::brick::store::log::EffectLog;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
@@ -179,7 +180,7 @@ pub struct PosixStore {
     resizing: BTreeSet<Gfid>,
     inode_index: inode_numbers::InodeIndex,
     made_buckets: HashSet<[u8; 2]>,
-    bucket: ([u8; 2], u32),
+    gfids: GfidSource,
     /// The ctime that the root directory had when `was_emptied` found it empty last.
     empty_at: (i64, u64),
 }
@@ -191,7 +192,7 @@ pub fn handle_path(gfid: &Gfid) -> String {
 
 /// Relative path of a directory's handle: another name than a file's, since the handle of a symbolic
 /// link is a symlink too, with a text that a user chose.
-fn dir_handle_path(gfid: &Gfid) -> String {
+pub(super) fn dir_handle_path(gfid: &Gfid) -> String {
     format!("{}.d", handle_path(gfid))
 }
 
@@ -292,7 +293,7 @@ impl PosixStore {
             resizing: BTreeSet::new(),
             inode_index: Default::default(),
             made_buckets: HashSet::new(),
-            bucket: Default::default(),
+            gfids: GfidSource::default(),
             empty_at: Default::default(),
         };
         store.share_disk(dot);

@@ -1,0 +1,134 @@
+//! What GlusterFS keeps on a brick and in glusterd's directory, as far as an adoption has to know it.
+
+use super::findings::{Findings, Problem};
+use super::tree::Object;
+use brickfs_common::attr::Timestamp;
+use brickfs_common::ids::Gfid;
+use rustix::io::Result;
+use std::collections::BTreeMap;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+/// The directory in a brick's root with a hard link to every file.
+pub const OWN_DIR: &str = ".glusterfs";
+/// Begins the name of a directory in the root, where heals park renamed directories.
+const PARKING_PREFIX: &[u8] = b".glusterfs-anonymous-inode-";
+const VOLUMES_DIR: &str = "/var/lib/glusterd/vols";
+const VOLUME_ID_XATTR: &[u8] = b"trusted.glusterfs.volume-id";
+const GFID_XATTR: &[u8] = b"trusted.gfid";
+const TIMES_XATTR: &[u8] = b"trusted.glusterfs.mdata";
+const XATTR_PREFIXES: [&[u8]; 5] =
+    [b"trusted.glusterfs.", b"trusted.afr.", b"trusted.gfid2path.", b"trusted.pgfid.", b"trusted.bit-rot."];
+/// The volume ID of an adopted brick. GlusterFS refuses a brick with a wrong ID, whereas `start force` restores a missing one.
+const ADOPTED_ID: &[u8; 16] = b"adopted: BrickFS";
+
+/// What is known of a brick's volume.
+#[derive(Clone, Copy)]
+pub struct Volume {
+    /// Its mounts have shown the times from an attribute, instead of those of the brick's files.
+    pub has_mdata: bool,
+    pub may_have_arbiters: bool,
+}
+
+/// The times that GlusterFS shows for an object.
+pub struct Times {
+    pub atime: Timestamp,
+    pub mtime: Timestamp,
+    pub ctime: Timestamp,
+}
+
+/// The ID of the volume that a directory is a brick of.
+pub fn volume_id(dir: &Object<'_>) -> Result<Option<Vec<u8>>> {
+    Ok(dir.xattr(VOLUME_ID_XATTR)?.filter(|id| id != ADOPTED_ID))
+}
+
+/// Checks the volume of a brick. `None` if the directory is no brick, or `lock_out` has run.
+pub fn check_volume(path: &Path, root: &Object<'_>, findings: &mut Findings) -> Result<Option<Volume>> {
+    let id = match root.xattr(VOLUME_ID_XATTR)? {
+        Some(id) if id == ADOPTED_ID => return Ok(None),
+        // Operators remove the ID to reuse a brick.
+        None if !path.join(OWN_DIR).is_dir() => return Ok(None),
+        id => id,
+    };
+    let Some(info) = id.and_then(|id| find_info(Path::new(VOLUMES_DIR), &id)) else {
+        findings.add(Problem::GlusterUnknown);
+        return Ok(Some(Volume { has_mdata: true, may_have_arbiters: true }));
+    };
+    let number = |key: &str| info.get(key).and_then(|value| value.parse::<u32>().ok()).unwrap_or(0);
+    if number("status") == 1 {
+        findings.add(Problem::GlusterStarted);
+    }
+    if number("disperse_count") > 0 {
+        findings.add(Problem::Dispersed);
+    } else if number("count") > number("replica_count").max(1) {
+        findings.add(Problem::Distributed);
+    }
+    let is_off = |value: &String| ["off", "no", "false", "disable", "0"].contains(&value.to_lowercase().as_str());
+    let has_mdata = !info.get("features.ctime").is_some_and(is_off);
+    Ok(Some(Volume { has_mdata, may_have_arbiters: number("arbiter_count") > 0 }))
+}
+
+/// The keys and values in the `info` file of the volume with this ID.
+fn find_info(volumes: &Path, id: &[u8]) -> Option<BTreeMap<String, String>> {
+    let wanted = Gfid::from_slice(id)?.hex();
+    std::fs::read_dir(volumes).ok()?.flatten().find_map(|volume| {
+        let text = std::fs::read_to_string(volume.path().join("info")).ok()?;
+        let pairs = text.lines().filter_map(|line| line.split_once('='));
+        let info: BTreeMap<String, String> = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        (info.get("volume-id")?.replace('-', "") == wanted).then_some(info)
+    })
+}
+
+/// The obstacle that an extended attribute reveals, if any.
+pub fn problem_of(name: &[u8], value: &[u8]) -> Option<Problem> {
+    const WHOLE_RANGE: [u8; 8] = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
+    match name {
+        b"trusted.glusterfs.dht" if !value.ends_with(&WHOLE_RANGE) => Some(Problem::Distributed),
+        b"trusted.glusterfs.dht.linkto" => Some(Problem::Distributed),
+        b"trusted.bit-rot.bad-file" => Some(Problem::KnownBad),
+        _ if name.starts_with(b"trusted.ec.") => Some(Problem::Dispersed),
+        _ if name.starts_with(b"trusted.glusterfs.shard.") => Some(Problem::Sharded),
+        _ if name.starts_with(b"trusted.afr.") && value.iter().any(|byte| *byte != 0) => Some(Problem::PendingHeal),
+        _ => None,
+    }
+}
+
+/// Whether an adoption removes this attribute.
+pub fn is_own_xattr(name: &[u8]) -> bool {
+    name == GFID_XATTR || name != VOLUME_ID_XATTR && XATTR_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// The path from the brick's root at which GlusterFS has its link to a file.
+pub fn link_of(file: &Object<'_>) -> Result<Option<String>> {
+    let gfid = file.xattr(GFID_XATTR)?.and_then(|gfid| Gfid::from_slice(&gfid));
+    Ok(gfid.map(|gfid| gfid.hex()).map(|hex| {
+        let uuid = [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-");
+        format!("{OWN_DIR}/{}/{}/{uuid}", &hex[..2], &hex[2..4])
+    }))
+}
+
+/// The attribute has a version (1 byte), flags (8), and the seconds and nanoseconds of each time (8 each, big-endian).
+pub fn times_of(object: &Object<'_>) -> Result<Option<Times>> {
+    let value = object.xattr(TIMES_XATTR)?.unwrap_or_default();
+    let number = |at: usize| Some(i64::from_be_bytes(*value.get(at..)?.first_chunk()?));
+    let time = |at: usize| {
+        let nsec = u32::try_from(number(at + 8)?).ok().filter(|nsec| *nsec < 1_000_000_000)?;
+        Some(Timestamp { sec: number(at)?, nsec })
+    };
+    let times = || Some(Times { ctime: time(9)?, mtime: time(25)?, atime: time(41)? });
+    Ok(times())
+}
+
+/// Makes GlusterFS refuse the brick, and removes its empty parking directories.
+pub fn lock_out(path: &Path, root: &Object<'_>) -> std::io::Result<()> {
+    root.set_xattr(VOLUME_ID_XATTR, ADOPTED_ID)?;
+    for entry in std::fs::read_dir(path)? {
+        let entry = entry?;
+        if entry.file_name().as_bytes().starts_with(PARKING_PREFIX)
+            && std::fs::read_dir(entry.path()).is_ok_and(|mut parked| parked.next().is_none())
+        {
+            std::fs::remove_dir(entry.path())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,47 @@
+//! Checks the file system of a directory that is to be adopted, and the directories above it.
+
+use super::findings::{Findings, Problem};
+use super::tree::{Object, one_line};
+use super::{MARK_XATTR, glusterfs};
+use crate::brick::store::fs::{self, File};
+use crate::brick::store::images::btrfs;
+use rustix::fs::{FsWord, OFlags, StatVfsMountFlags};
+use rustix::io::Errno;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+const TESTED: [FsWord; 4] = [libc::XFS_SUPER_MAGIC, libc::EXT4_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC, libc::TMPFS_MAGIC];
+const NOT_LOCAL: [FsWord; 3] = [libc::FUSE_SUPER_MAGIC, libc::NFS_SUPER_MAGIC, libc::OVERLAYFS_SUPER_MAGIC];
+
+/// Returns whether the tree itself can be checked.
+pub fn check(path: &Path, root: &File, findings: &mut Findings) -> anyhow::Result<bool> {
+    let fs_type = fs::fstatfs(root)?.f_type;
+    if NOT_LOCAL.contains(&fs_type) || Object::root(root)?.xattr(MARK_XATTR) == Err(Errno::OPNOTSUPP) {
+        findings.add(Problem::NotLocal);
+        return Ok(false);
+    }
+    if fs::fstatvfs(root)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
+        findings.add(Problem::ReadOnly);
+    }
+    if btrfs::device_of(path)? == btrfs::device_of(Path::new("/"))? {
+        findings.add(Problem::RootFileSystem);
+    }
+    if !TESTED.contains(&fs_type) {
+        findings.note("BrickFS is not tested on this type of file system");
+    }
+    if fs_type == libc::BTRFS_SUPER_MAGIC && !btrfs::is_subvolume(path) {
+        findings.note("the directory is not a btrfs subvolume, so each snapshot will clone every file");
+    }
+    for ancestor in path.ancestors().skip(1).filter(|ancestor| is_taken(ancestor)) {
+        findings.add_case(Problem::InsideBrick, || one_line(ancestor.as_os_str().as_bytes()));
+    }
+    Ok(true)
+}
+
+/// Whether a directory is a brick of GlusterFS, or its adoption has begun.
+fn is_taken(path: &Path) -> bool {
+    let Ok(dir) = File::open_with(path, OFlags::DIRECTORY) else { return false };
+    Object::root(&dir).is_ok_and(|dir| {
+        matches!(dir.xattr(MARK_XATTR), Ok(Some(_))) || matches!(glusterfs::volume_id(&dir), Ok(Some(_)))
+    })
+}

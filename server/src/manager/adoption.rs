@@ -1,0 +1,209 @@
+//! `volume adopt`. The directory's node checks and converts it on a thread of its own, and then creates the volume, so an
+//! adoption outlives its `brickctl`. The cluster state knows nothing of it before that. After a restart of `brickd`, the
+//! operator repeats the command.
+
+use crate::brick::store::adopt::{self, Adoption, Progress};
+use crate::brick::store::format::{BrickIdentity, read_identity};
+use crate::manager::brick_path::{BrickPath, locate_brick};
+use crate::manager::create::{self, Order, Site};
+use crate::manager::node::Node;
+use crate::manager::{BrickOrder, CommandId, Manager};
+use anyhow::{Context as _, anyhow, bail, ensure};
+use brickfs_common::cluster::adoption::{AdoptOrder, AdoptionPhase, AdoptionReport};
+use brickfs_common::cluster::command::{Command, CreateVolume, apply};
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::ids::VolumeId;
+use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use std::collections::VecDeque;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::PathBuf;
+use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::time::Duration;
+use tokio::runtime::Handle;
+
+/// The most adoptions that a node runs, or remembers the results of.
+const JOBS_MAX: usize = 16;
+/// How long a request waits for the result before it reports the progress.
+const WAIT: Duration = Duration::from_secs(1);
+
+/// The adoptions of this node, oldest first.
+#[derive(Default)]
+pub struct Adoptions(Mutex<VecDeque<Arc<Job>>>);
+
+struct Job {
+    number: u64,
+    order: AdoptOrder,
+    /// The directory, without symbolic links.
+    path: PathBuf,
+    progress: Progress,
+    result: Mutex<Option<Result<AdoptionPhase, String>>>,
+    ended: Condvar,
+}
+
+/// What an adoption does with the cluster. It does not keep the node alive, which ends when it joins another cluster.
+struct Plan {
+    node: Weak<Node>,
+    runtime: Handle,
+    create: CreateVolume,
+    identity: BrickIdentity,
+    /// The volume that an interrupted adoption was about to create.
+    earlier: Option<VolumeId>,
+}
+
+/// Passes an order to the node of its directory.
+pub(super) fn begin(manager: &Manager, order: AdoptOrder) -> anyhow::Result<AdoptionReport> {
+    let state = manager.state()?;
+    ensure!(
+        state.cluster_version >= CLUSTER_VERSION_0_4,
+        "adoption needs release 0.4.0 on all nodes: finish the upgrade"
+    );
+    ask(manager, &order.brick.clone(), BrickOrder::Adopt { order, applied: state.applied })
+}
+
+/// Asks the node of a directory for the progress of its adoption.
+pub(super) fn poll(manager: &Manager, brick: &str, job: u64) -> anyhow::Result<AdoptionReport> {
+    ask(manager, brick, BrickOrder::AdoptJob { job })
+}
+
+fn ask(manager: &Manager, brick: &str, order: BrickOrder) -> anyhow::Result<AdoptionReport> {
+    let (node, _) = create::place_bricks(&*manager.state()?, 1, &[brick.to_owned()])?.remove(0);
+    manager.give(vec![(node, order)])?.pop().context("the node has not answered")?
+}
+
+/// Starts an adoption on this node, or joins the same one if it is running.
+pub(super) fn begin_here(manager: &Manager, state: &ClusterState, order: AdoptOrder) -> anyhow::Result<AdoptionReport> {
+    let (_, brick) = create::place_bricks(state, 1, std::slice::from_ref(&order.brick))?.remove(0);
+    if is_adopted(state, &order.name, &brick) {
+        return Ok(AdoptionReport { phase: AdoptionPhase::Adopted, resumed: true, ..AdoptionReport::default() });
+    }
+    let (path, plan) = Plan::new(manager, state, &order, brick)?;
+    manager.adoptions.start(order, path, plan)?.wait()
+}
+
+/// Waits briefly for the end of an adoption on this node.
+pub(super) fn poll_here(manager: &Manager, number: u64) -> anyhow::Result<AdoptionReport> {
+    let jobs = manager.adoptions.0.lock().unwrap_or_else(PoisonError::into_inner);
+    let job = jobs.iter().find(|job| job.number == number).cloned();
+    drop(jobs);
+    job.context("brickd has restarted on the directory's node")?.wait()
+}
+
+/// Whether an earlier command has succeeded, although its caller may not know.
+fn is_adopted(state: &ClusterState, name: &str, brick: &BrickPath) -> bool {
+    state.bricks().any(|(volume, member)| volume == name && member.node_name == brick.node && member.path == brick.path)
+}
+
+impl Adoptions {
+    fn start(&self, order: AdoptOrder, path: PathBuf, plan: Plan) -> anyhow::Result<Arc<Job>> {
+        let mut jobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let overlaps = |job: &&Arc<Job>| job.path.starts_with(&path) || path.starts_with(&job.path);
+        if let Some(job) = jobs.iter().filter(overlaps).find(|job| job.is_running()) {
+            let is_same = job.path == path && job.order.name == order.name && job.order.check == order.check;
+            let work = if job.order.check { "checked" } else { "adopted" };
+            ensure!(is_same, "{} is being {work} as volume '{}': wait for that", job.order.brick, job.order.name);
+            return Ok(job.clone());
+        }
+        if jobs.len() >= JOBS_MAX {
+            let ended = jobs.iter().position(|job| !job.is_running());
+            jobs.remove(
+                ended.with_context(|| format!("the node is running {JOBS_MAX} adoptions: wait for one to end"))?,
+            );
+        }
+        let (progress, result, ended) = Default::default();
+        let job = Arc::new(Job { number: rand::random::<u32>().into(), order, path, progress, result, ended });
+        let (running, thread) = (job.clone(), std::thread::Builder::new().name("adopt".into()));
+        thread.stack_size(adopt::STACK_BYTES).spawn(move || running.run(&plan)).context("cannot start a thread")?;
+        jobs.push_back(job.clone());
+        Ok(job)
+    }
+}
+
+impl Job {
+    fn is_running(&self) -> bool {
+        self.result.lock().unwrap_or_else(PoisonError::into_inner).is_none()
+    }
+
+    fn run(&self, plan: &Plan) {
+        let result = catch_unwind(AssertUnwindSafe(|| self.adopt(plan)));
+        let result = result.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
+        let result = result.map_err(|error| format!("{}: {error:#}", self.order.brick));
+        match &result {
+            Ok(phase) => tracing::info!(brick = self.order.brick, ?phase, "an adoption has ended"),
+            Err(error) => tracing::error!("an adoption has failed: {error}"),
+        }
+        *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
+        self.ended.notify_all();
+    }
+
+    fn adopt(&self, plan: &Plan) -> anyhow::Result<AdoptionPhase> {
+        if let Some(volume) = plan.earlier.filter(|_| !self.order.check) {
+            plan.give_up(volume)?;
+        }
+        let Some(adoption) = Adoption::check(&self.path, plan.earlier.is_some(), self.order.force, &self.progress)?
+        else {
+            return Ok(AdoptionPhase::Refused);
+        };
+        if self.order.check {
+            return Ok(AdoptionPhase::Checked);
+        }
+        adoption.convert(&plan.identity, &self.progress)?;
+        match plan.commit(plan.create.id.0, Command::CreateVolume(plan.create.clone()))? {
+            Some(refusal) => bail!("{refusal}"),
+            None => Ok(AdoptionPhase::Adopted),
+        }
+    }
+
+    fn wait(&self) -> anyhow::Result<AdoptionReport> {
+        let result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.ended.wait_timeout_while(result, WAIT, |result| result.is_none());
+        let result = waited.unwrap_or_else(PoisonError::into_inner).0.clone();
+        let report = self.progress.with(|report| report.clone());
+        let phase = result.unwrap_or(Ok(report.phase)).map_err(|error| anyhow!(error))?;
+        Ok(AdoptionReport { job: self.number, phase, ..report })
+    }
+}
+
+impl Plan {
+    /// Refuses at once what the cluster would refuse at the end. Also returns the directory without symbolic links.
+    fn new(
+        manager: &Manager,
+        state: &ClusterState,
+        order: &AdoptOrder,
+        brick: BrickPath,
+    ) -> anyhow::Result<(PathBuf, Plan)> {
+        let bricks = std::slice::from_ref(&order.brick);
+        let wanted = Order { name: &order.name, replica: 1, stripe: 1, force: order.force, bricks };
+        create::parse_bricks(state, &wanted)?;
+        let found = locate_brick(brick, state, None)?;
+        ensure!(found.existing.is_some(), "{} does not exist: is its disk mounted?", found.brick);
+        let (device, total_bytes) = (found.device, found.total_bytes);
+        let site = Site { node: manager.node.id, path: found.brick.path, device, total_bytes };
+        let create = create::decide(&rand::random(), &wanted, &[site]);
+        let next = apply(state, &Command::CreateVolume(create.clone()))?;
+        let map = &next.volumes.get(&create.name).context("the new volume is not in the new state")?.map;
+        let identity = BrickIdentity::of(map, &map.sets[0], &map.sets[0].members[0]);
+        let stored = read_identity(&found.resolved).ok().flatten().filter(|_| !adopt::was_served(&found.resolved));
+        let is_unknown = |it: &BrickIdentity| it.cluster == state.cluster && state.volume_by_id(it.volume).is_none();
+        let earlier = stored.filter(is_unknown).map(|stored| stored.volume);
+        let (node, runtime) = (Arc::downgrade(&manager.node), manager.thread.handle());
+        Ok((found.resolved, Plan { node, runtime, create, identity, earlier }))
+    }
+
+    /// Makes sure that a command which is still on its way can no longer create this volume. The volume has its ID.
+    fn give_up(&self, volume: VolumeId) -> anyhow::Result<()> {
+        let is_given_up = self.commit(volume.0, Command::GiveUpCreate { volume })?.is_some();
+        let state = self.node.upgrade().context("brickd is stopping")?.state()?;
+        match state.volume_by_id(volume) {
+            Some(created) => bail!("an earlier command has just created volume '{}' from it", created.map.name),
+            None if is_given_up => Ok(()),
+            None => bail!("an earlier command has created a volume from it: see 'brickctl volume list'"),
+        }
+    }
+
+    /// Runs a command, and returns its refusal.
+    fn commit(&self, id: CommandId, command: Command) -> anyhow::Result<Option<String>> {
+        let node = self.node.upgrade().context("brickd is stopping")?;
+        let outcome = futures::executor::block_on(self.runtime.spawn(async move { node.run(id, command).await }));
+        Ok(outcome.context("brickd is stopping")??.refusal)
+    }
+}
