@@ -14,9 +14,11 @@ mod door;
 mod gluster;
 mod heal_text;
 mod interrupts;
+mod ip;
 mod manual;
 mod members;
 mod mirror;
+mod node;
 mod output;
 mod path_text;
 mod playground;
@@ -26,6 +28,7 @@ mod raft_table;
 mod resize_text;
 mod scrub_text;
 mod snapshot_text;
+mod ssh;
 mod volume_text;
 
 use args::{Args, Group};
@@ -43,13 +46,15 @@ impl std::fmt::Display for UsageError {
 
 impl std::error::Error for UsageError {}
 
-/// How a command that did not fail ended.
+/// How a command ended that has no error left to print.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     /// All is well.
     Fine,
     /// Asked with `--check`, and something is not as it should be.
     Degraded,
+    /// A part of the work failed, and the command has said why.
+    Failed,
 }
 
 fn main() -> ExitCode {
@@ -61,6 +66,7 @@ fn main() -> ExitCode {
     match gluster::respell_operands(&args.global, &mut args.group).and_then(|()| run(&args)) {
         Ok(Outcome::Fine) => ExitCode::SUCCESS,
         Ok(Outcome::Degraded) => ExitCode::from(3),
+        Ok(Outcome::Failed) => ExitCode::FAILURE,
         Err(error) => {
             let code = if error.is::<UsageError>() { 2 } else { 1 };
             output::print_error(args.global.output, &format!("{error:#}"), code)
@@ -74,6 +80,7 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
         Group::Snapshot(command) => cmd::snapshot::run(&args.global, command),
         Group::Mirror(command) => mirror::run(&args.global, command),
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
+        Group::Node(command) => node::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),
         Group::Doctor(command) => doctor::run(&args.global, command),

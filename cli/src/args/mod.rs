@@ -1,6 +1,7 @@
 //! The command line as typed.
 
 mod activity;
+mod adopt;
 mod bricks;
 mod client;
 mod containers;
@@ -8,6 +9,7 @@ mod csi;
 mod doctor;
 mod heal;
 mod mirror;
+mod node;
 mod peer;
 mod playground;
 mod quota;
@@ -16,6 +18,7 @@ mod scrub;
 mod snapshot;
 
 pub use activity::{Evict, Top, Watch};
+pub use adopt::Adopt;
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
 pub use containers::{
@@ -26,6 +29,7 @@ pub use csi::{CsiCommand, CsiManifest};
 pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
 pub use mirror::{MirrorCommand, MirrorEnds, MirrorRun};
+pub use node::{FileSystem, NodeCommand, NodeInit};
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
 pub use quota::{Quota, QuotaCommand};
@@ -100,6 +104,9 @@ pub enum Group {
     /// Inspect the cluster; back up and restore its configuration
     #[command(subcommand)]
     Cluster(ClusterCommand),
+    /// Set up this machine as a server
+    #[command(subcommand)]
+    Node(NodeCommand),
     /// Add, list and remove nodes
     #[command(subcommand)]
     Peer(PeerCommand),
@@ -123,7 +130,7 @@ pub enum Group {
 /// `brickctl volume ...`
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
-    /// Create a volume; it stays stopped until 'volume start'
+    /// Create a volume; without --start it stays stopped until 'volume start'
     Create {
         /// Name of the new volume
         name: String,
@@ -139,10 +146,15 @@ pub enum VolumeCommand {
         /// Allow bricks on the root file system (two replicas on one node are never allowed)
         #[arg(long)]
         force: bool,
+        /// Start the volume too
+        #[arg(long)]
+        start: bool,
         /// The bricks in order, each as NODE:/PATH; the last path component is created
         #[arg(required = true, value_name = "BRICK")]
         bricks: Vec<String>,
     },
+    /// Turn an existing directory, or a brick of a replicated GlusterFS volume, into a volume without copying it
+    Adopt(Adopt),
     /// Show on which bricks the data of a file is stored
     Locate {
         /// The volume

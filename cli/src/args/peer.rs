@@ -6,6 +6,12 @@ use std::time::Duration;
 /// `brickctl peer ...`
 #[derive(Subcommand, Debug)]
 pub enum PeerCommand {
+    /// Join other nodes to this cluster, by running 'peer join' on them through ssh
+    Probe {
+        /// Machines that run brickd, each as HOST or USER@HOST; members are skipped
+        #[arg(required = true, value_name = "HOST")]
+        hosts: Vec<String>,
+    },
     /// Create a secret, single-use token that lets one node join
     Token {
         /// How long the token is valid, such as 90s, 15m, 1h or 2d

@@ -1,6 +1,7 @@
 //! The commands, one file a group.
 
 mod activity;
+mod adopt;
 pub mod all_volumes;
 pub mod backup;
 pub mod bricks;
@@ -12,6 +13,7 @@ pub mod heal;
 mod jobs;
 mod locate;
 pub mod peer;
+mod probe;
 mod quota;
 pub mod replicas;
 pub mod resize;

@@ -26,6 +26,7 @@ pub fn run(global: &Global, command: &PeerCommand) -> anyhow::Result<Outcome> {
     };
     let door = playground::door_of(global)?;
     match command {
+        PeerCommand::Probe { hosts } => return super::probe::run(global, &door, hosts),
         PeerCommand::Token { valid } => print_token(global, &make_token(&door, Some(*valid))?)?,
         PeerCommand::Join { host, .. } => print_joined(global, &join(&door, host.clone(), token)?)?,
         PeerCommand::CanStop { node } => return super::can_stop::run(global, &door, node.clone()),

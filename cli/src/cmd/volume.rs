@@ -12,7 +12,7 @@ use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
 use crate::volume_text::{describe_status, describe_volume};
 use crate::{Outcome, playground};
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, OptionValue, VolumeInfo, VolumeStatus};
 
 /// Runs a command of the group.
@@ -20,12 +20,12 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
     let door = playground::door_of(global)?;
     let ask = |request: AdminCall| call(&door, &request);
     match command {
-        VolumeCommand::Create { name, replica, stripe, block_size, force, bricks } => {
+        &VolumeCommand::Create { ref name, replica, stripe, block_size: block_bytes, force, start, ref bricks } => {
             let (name, bricks) = (name.clone(), bricks.clone());
-            let (replica, stripe, block_bytes, force) = (*replica, *stripe, *block_size, *force);
-            let info = volume_of(ask(AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks })?)?;
-            print_created(global, &info)?;
+            let request = AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks };
+            create(global, &door, &request, start)?;
         }
+        VolumeCommand::Adopt(order) => return super::adopt::run(global, &door, order),
         VolumeCommand::Locate { name, path } => return super::locate::run(global, &door, name, path),
         VolumeCommand::Start { name } => start(global, ask(AdminCall::VolumeStart { name: name.clone() })?)?,
         VolumeCommand::Stop { name } => {
@@ -140,19 +140,32 @@ fn reset_text(name: &str, set: u16, from: &str) -> String {
     )
 }
 
-fn print_created(global: &Global, info: &VolumeInfo) -> anyhow::Result<()> {
-    if global.output == Format::Text {
-        info.notes.iter().for_each(|note| eprintln!("brickctl: note: {note}"));
+fn create(global: &Global, door: &Door, request: &AdminCall, must_start: bool) -> anyhow::Result<()> {
+    let created = volume_of(call(door, request)?)?;
+    let info = if must_start { start_created(door, created)? } else { created };
+    print_created(global, &info, must_start)
+}
+
+/// Starts a new volume, and returns its description from after the start.
+fn start_created(door: &Door, created: VolumeInfo) -> anyhow::Result<VolumeInfo> {
+    let name = &created.name;
+    let started = call(door, &AdminCall::VolumeStart { name: name.clone() });
+    check_started(started.with_context(|| format!("volume '{name}' is created, but 'volume start' failed"))?)?;
+    let info = volume_of(call(door, &AdminCall::VolumeInfo { name: name.clone() })?)?;
+    Ok(VolumeInfo { notes: created.notes, ..info })
+}
+
+fn print_created(global: &Global, info: &VolumeInfo, is_started: bool) -> anyhow::Result<()> {
+    if global.output == Format::Json {
+        return print_json(info);
     }
-    match global.output {
-        Format::Json => print_json(info),
-        Format::Text => write_out(&format!(
-            "Volume '{0}' is created ({1}, {2} bricks). Start it with 'brickctl volume start {0}'.\n",
-            info.name,
-            info.kind,
-            info.bricks.len()
-        )),
-    }
+    info.notes.iter().for_each(|note| eprintln!("brickctl: note: {note}"));
+    let name = &info.name;
+    let next = match is_started {
+        true => " and started".to_owned(),
+        false => format!(". Start it with 'brickctl volume start {name}'"),
+    };
+    write_out(&format!("Volume '{name}' is created ({}, {} bricks){next}.\n", info.kind, info.bricks.len()))
 }
 
 fn volume_of(result: AdminResult) -> anyhow::Result<VolumeInfo> {
@@ -177,7 +190,7 @@ fn status_of(result: AdminResult) -> anyhow::Result<VolumeStatus> {
 }
 
 /// A volume that starts with some bricks missing is started, and says so; with none it is an error.
-fn start(global: &Global, result: AdminResult) -> anyhow::Result<()> {
+fn check_started(result: AdminResult) -> anyhow::Result<VolumeStatus> {
     let status = status_of(result)?;
     for brick in status.bricks.iter().filter(|brick| !brick.online) {
         let error = brick.error.as_deref().unwrap_or("unknown reason");
@@ -189,6 +202,11 @@ fn start(global: &Global, result: AdminResult) -> anyhow::Result<()> {
             status.name
         );
     }
+    Ok(status)
+}
+
+fn start(global: &Global, result: AdminResult) -> anyhow::Result<()> {
+    let status = check_started(result)?;
     match global.output {
         Format::Json => print_json(&status),
         Format::Text => write_out(&format!("Volume '{}' is started.\n", status.name)),

@@ -10,13 +10,14 @@
 use crate::admin::ask_once;
 use crate::args::Global;
 use crate::door::Door;
+use crate::ip::{is_own, resolve};
 use crate::playground;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, PeerInfo};
 use brickfs_common::ids::NodeId;
 use std::cell::OnceCell;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, ToSocketAddrs as _, UdpSocket};
+use std::net::IpAddr;
 use std::time::Duration;
 
 const ASK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,6 +41,11 @@ pub fn respell_node(global: &Global, host: &mut String) -> anyhow::Result<()> {
         node.clone_into(host);
     }
     Ok(())
+}
+
+/// The name of the node that a host stands for, if exactly one matches.
+pub fn find_node(global: &Global, host: &str) -> Option<String> {
+    Pool::ask(global)?.find(host).ok()?.map(str::to_owned)
 }
 
 /// The nodes of the cluster.
@@ -114,23 +120,4 @@ impl Pool {
 fn normalise(host: &str) -> String {
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     bare.parse::<IpAddr>().map_or_else(|_| host.trim_end_matches('.').to_ascii_lowercase(), |ip| ip.to_string())
-}
-
-fn resolve(host: &str) -> Vec<IpAddr> {
-    if let Ok(ip) = host.parse() {
-        return vec![ip];
-    }
-    // The check keeps the resolver from reading a mistyped address such as 10.0.1 as 10.0.0.1.
-    let address = format!("{host}:1");
-    let found = parse_address(&address).ok().and_then(|address| address.to_socket_addrs().ok());
-    found.into_iter().flatten().map(|address| address.ip()).collect()
-}
-
-/// Whether this machine has the address: the kernel then picks it as the source for reaching it. Nothing is sent. Binding to
-/// the address would be no proof, because `ip_nonlocal_bind` allows any.
-fn is_own(ip: IpAddr) -> bool {
-    let any: IpAddr = if ip.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let source =
-        UdpSocket::bind((any, 0)).and_then(|socket| socket.connect((ip, 9)).and_then(|()| socket.local_addr()));
-    source.is_ok_and(|source| source.ip() == ip)
 }

@@ -5,6 +5,7 @@ mod hosts;
 mod options;
 mod syntax;
 
+pub use hosts::find_node;
 pub use syntax::translate;
 
 use crate::args::{Global, Group, PeerCommand, VolumeCommand};

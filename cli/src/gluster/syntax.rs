@@ -5,8 +5,6 @@
 
 use crate::command_line::Typed;
 
-const PROBE: &str = "there is no 'peer probe': a node joins with a token; run 'brickctl peer token' on a member, then \
-    'brickctl peer join --token TOKEN' on the new node";
 const DISPERSE: &str = "BrickFS has no dispersed (erasure-coded) volumes: use 'replica 3' for redundancy, and add \
     'stripe N' to spread large files over several replica sets";
 const ARBITER: &str = "BrickFS has no arbiter bricks: a witness node breaks ties for all volumes; join a node that runs \
@@ -27,7 +25,6 @@ pub fn translate(typed: &Typed) -> Result<Typed, String> {
     let mut options = typed.options.iter().map(|option| translate_option(option)).collect::<Result<Vec<_>, _>>()?;
     let words: Vec<&str> = typed.words.iter().map(String::as_str).collect();
     let words = match words[..] {
-        ["peer", "probe", ..] => return Err(PROBE.to_owned()),
         ["peer", "status"] => vec!["cluster", "status"],
         ["pool", "list"] => vec!["peer", "list"],
         ["peer", "detach", node] | ["peer", "detach", node, "force"] => vec!["peer", "remove", node],

@@ -277,7 +277,6 @@ fn options_take_gluster_names_and_other_spellings_of_values() {
 fn what_has_no_equivalent_names_the_brickfs_way() {
     case(&[], |case| {
         for (line, way) in [
-            ("peer probe node-2", "brickctl peer token"),
             ("volume create v disperse 3 redundancy 1 a:/b b:/b c:/b", "replica 3"),
             ("volume create v replica 3 arbiter 1 a:/b b:/b c:/b", "brickd --witness"),
             ("volume add-brick v replica 3 arbiter 1 c:/b", "brickd --witness"),
@@ -334,7 +333,7 @@ fn with_json_output_errors_are_json() {
             ("volume create v --output=json", 2, "<BRICK>"),
             ("volume stp v -ojson", 2, "'stp'"),
             ("-o json volume", 2, "subcommand"),
-            ("-o json peer probe n", 2, "peer token"),
+            ("-o json volume geo-replication v status", 2, "brickctl mirror"),
         ] {
             let error: Value = serde_json::from_str(&pool.run(line)?.refused(code)?).context(line)?;
             let has_word = error["error"].as_str().is_some_and(|text| text.contains(word));
