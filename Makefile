@@ -5,6 +5,7 @@ DESTDIR ?=
 LXC_FILES = $(PREFIX)/share/brickfs/lxc
 SHARE = $(DESTDIR)$(PREFIX)/share
 CARGO ?= cargo
+VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 BINARIES := brickd brickfs brickctl
 HELPERS := mount.brickfs umount.fuse.brickfs
 UNITS := brickd.service brickfs-mirror@.service
@@ -15,13 +16,16 @@ SOAK_ROUNDS ?= 10
 LIFETIME_SECONDS ?= 7200
 SIM_SEEDS ?= 10000
 
-# A directory with programs that install, deb, image and kubernetes-test take instead of building them.
+# A directory with programs that install, deb, rpm, image and kubernetes-test take instead of building them.
 INSTALL_FROM ?=
 # Where 'make deb' puts the packages, and further options for cargo-deb, such as --fast or --deb-revision 2.
 DEB_DIR ?= target/debian
 DEB_FLAGS ?=
+# The same for 'make rpm' and rpmbuild, such as --define 'brickfs_release 2'.
+RPM_DIR ?= target/rpm
+RPM_FLAGS ?=
 # The name of the image that 'make image' builds for Kubernetes, and its archive.
-IMAGE ?= brickfs:$(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
+IMAGE ?= brickfs:$(VERSION)
 IMAGE_ARCHIVE ?= target/brickfs-image.tar
 
 # PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
@@ -29,7 +33,7 @@ RUN_PACKAGES := fusermount3:fuse3 nft:nftables mkfs.erofs:erofs-utils mkfs.ext4:
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
   xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium python3:python3 \
-  mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap smbclient:smbclient nfs-ls:libnfs-utils
+  mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap smbclient:smbclient nfs-ls:libnfs-utils rpmbuild:rpm
 # The NFS and SMB servers, which are unpacked instead of installed.
 GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin
 # GlusterFS, whose bricks the adoption test takes over. It is unpacked too.
@@ -65,7 +69,7 @@ NOT_RUN := $(NOT_TESTED) --exclude brickfs-sim --exclude brickfs-sim-server
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
 
-.PHONY: help run-deps deps downloads tools nextest deb-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak lifetime upgrade-test kubernetes-test image deb install uninstall clean
+.PHONY: help run-deps deps downloads tools nextest deb-tools rpm-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak lifetime upgrade-test kubernetes-test image deb rpm install uninstall clean
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
@@ -90,6 +94,7 @@ help:
 	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
 	@echo "make tools     build pjdfstest, fsx, cargo-deb and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
 	@echo "make deb       build the server, client and CLI packages for Debian into $(DEB_DIR)"
+	@echo "make rpm       build the same packages for Fedora and RHEL into $(RPM_DIR)"
 	@echo "make image     build the container image IMAGE for Kubernetes into $(IMAGE_ARCHIVE)"
 	@echo "make install   programs to DESTDIR/PREFIX/bin, manual to DESTDIR/PREFIX/share/doc, mount helpers to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
@@ -311,7 +316,7 @@ $(PREVIOUS_DIR)/bin:
 	rm -rf $(PREVIOUS_DIR)/source
 
 upgrade-test: root deps tools $(PREVIOUS_DIR)/bin
-	BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/$(PREVIOUS_DIR)/bin" AREA=replication TEST=upgraded_with_a_rollback tests/run.sh
+	BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/$(PREVIOUS_DIR)/bin" AREA=replication TEST=the_previous_release_ tests/run.sh --profile upgrade
 
 # Debian's containerd would start a service on this machine, so it is unpacked.
 $(TOOLS)/kubernetes:
@@ -333,23 +338,42 @@ kubernetes-test: root $(TOOLS)/kubernetes $(if $(INSTALL_FROM),,build)
 image: $(if $(INSTALL_FROM),,release)
 	deploy/kubernetes/image.sh "$(IMAGE)" "$(IMAGE_ARCHIVE)" $(foreach binary,brickctl brickfs,"$(or $(INSTALL_FROM),target/release)/$(binary)")
 
-# packaging/Cargo.toml defines the packages. cargo-deb takes their files from a temporary target directory.
+# Sets the shell variable 'work' to a temporary directory, and 'stage' to its subdirectory with the programs and the
+# generated files of the packages.
+define stage_packages
+set -e; work="$$(mktemp -d)"; trap 'rm -rf "$$work"' EXIT; stage="$$work/release"; \
+mkdir -p "$$stage/lxc"; \
+for binary in $(BINARIES); do \
+  install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$$stage/"; \
+  "$(or $(INSTALL_FROM),target/release)/$$binary" --write-manual "$$stage/share"; \
+done; \
+gzip -9nr "$$stage/share/man"; \
+for unit in $(UNITS); do sed 's|@BINDIR@|/usr/bin|' deploy/systemd/$$unit > "$$stage/$$unit"; done; \
+for file in deploy/lxc/*.conf; do sed 's|/usr/local/share/|/usr/share/|' "$$file" > "$$stage/lxc/$${file##*/}"; done
+endef
+
+# packaging/Cargo.toml defines the packages. cargo-deb takes the temporary directory for Cargo's target directory.
 deb: deb-tools $(if $(INSTALL_FROM),,release)
 	@$(call find_missing,dpkg-shlibdeps:dpkg-dev xz:xz-utils strip:binutils); \
 	[ -z "$$missing" ] || { echo "missing packages:$$missing; install them to build Debian packages" >&2; exit 1; }
-	@set -e; target="$$(mktemp -d)"; trap 'rm -rf "$$target"' EXIT; stage="$$target/release"; \
-	mkdir -p "$$stage/lxc" "$(DEB_DIR)"; \
-	for binary in $(BINARIES); do \
-	  install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$$stage/"; \
-	  "$(or $(INSTALL_FROM),target/release)/$$binary" --write-manual "$$stage/share"; \
-	done; \
-	gzip -9nr "$$stage/share/man"; \
-	for unit in $(UNITS); do sed 's|@BINDIR@|/usr/bin|' deploy/systemd/$$unit > "$$stage/$$unit"; done; \
-	for file in deploy/lxc/*.conf; do sed 's|/usr/local/share/|/usr/share/|' "$$file" > "$$stage/lxc/$${file##*/}"; done; \
+	@$(stage_packages); mkdir -p "$(DEB_DIR)"; \
 	for variant in server client cli; do \
-	  CARGO_TARGET_DIR="$$target" $(TOOLS)/bin/cargo-deb -p brickfs-packaging --variant $$variant --no-build --no-dbgsym \
+	  CARGO_TARGET_DIR="$$work" $(TOOLS)/bin/cargo-deb -p brickfs-packaging --variant $$variant --no-build --no-dbgsym \
 	    --output "$(DEB_DIR)/" $(DEB_FLAGS); \
 	done
+
+rpm-tools:
+	@command -v rpmbuild >/dev/null && command -v strip >/dev/null || \
+	  { echo "install rpm-build (on Debian: rpm) and binutils to build RPM packages" >&2; exit 1; }
+
+# rpmbuild gets an empty package database, so that it creates none in the home directory.
+# An RPM version cannot contain '-', and '~' marks a pre-release.
+rpm: rpm-tools $(if $(INSTALL_FROM),,release)
+	@$(stage_packages); mkdir -p "$(RPM_DIR)"; \
+	rpmbuild -bb --quiet packaging/brickfs.spec --dbpath "$$work/database" --define "_topdir $$work" --define "_tmppath $$work" \
+	  --define "_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm" \
+	  --define "brickfs_version $(subst -,~,$(VERSION))" --define "checkout $(CURDIR)" --define "stage $$stage" $(RPM_FLAGS); \
+	for package in "$$work"/RPMS/*.rpm; do mv "$$package" "$(RPM_DIR)/"; echo "$(RPM_DIR)/$${package##*/}"; done
 
 install: $(if $(INSTALL_FROM),,release)
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"

@@ -1,6 +1,8 @@
 //! Builds the Debian packages from the programs under test, and takes them through their life on the manual's machines:
 //! install, serve a replicated volume, reboot, upgrade, remove and purge.
 
+mod rpm;
+
 use super::boot::{self, MACHINES};
 use super::hosts::{self, Hosts};
 use super::procedures::{CLUSTER, SOURCE_SECTION, check_volume, run_section};
@@ -32,9 +34,13 @@ fn dpkg_install(hosts: &Hosts, host: &str, packages: &str) -> anyhow::Result<Str
     hosts.on(host, &format!("dpkg --install {}", files.join(" ")))
 }
 
-fn build_and_boot(site: &Path) -> anyhow::Result<Hosts> {
+fn build_debs(site: &Path) -> anyhow::Result<()> {
     let out = format!("DEB_DIR={}", site.join("debian").display());
-    run(make_command().args(["deb", &out, "DEB_FLAGS=--fast --compress-type gzip --compress-system"]))?.ok()?;
+    run(make_command().args(["deb", &out, "DEB_FLAGS=--fast --compress-type gzip --compress-system"]))?.ok().map(drop)
+}
+
+fn build_and_boot(site: &Path) -> anyhow::Result<Hosts> {
+    build_debs(site)?;
     Hosts::start(site, &site.join("debian"), &MACHINES)
 }
 
