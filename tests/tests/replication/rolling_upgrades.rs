@@ -1,8 +1,8 @@
 //! Three nodes change their peer protocol version one at a time while programs write to a replicated volume.
 //!
-//! By default an older build is this one with `--max-protocol`: it sends none of the messages of later versions and reports
-//! any that it receives. That checks negotiation and operation in a mixed cluster, but not the code of an earlier release.
-//! `make upgrade-test` sets `BRICKFS_PREVIOUS_RELEASE` to a directory with the real programs of the previous release.
+//! `make test` uses only this build, with `--max-protocol`: it sends none of the messages of later versions and reports any
+//! that it receives. That checks negotiation and operation in a mixed cluster, but not the code of an earlier release.
+//! `make upgrade-test` runs the one test that uses the real programs of the previous release, in `BRICKFS_PREVIOUS_RELEASE`.
 
 use anyhow::{Context as _, bail, ensure};
 use brickfs_common::cluster::state::CLUSTER_VERSION;
@@ -15,12 +15,11 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
 use brickfs_tests::quota;
-use brickfs_tests::run::{Ran, programs_dir, run};
+use brickfs_tests::run::{Ran, run};
 use brickfs_tests::tree::{Detail, Tree};
 use brickfs_tests::writer::Writer;
 use serde_json::{Value, json};
 use std::fs::{self, File};
-use std::path::PathBuf;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -35,51 +34,57 @@ const FIRST_CLUSTER_VERSION: u32 = 5;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Build {
     /// This build, limited to peer protocol 1.
-    First,
-    /// The programs in `BRICKFS_PREVIOUS_RELEASE`, or else this build, limited to peer protocol 3.
-    Previous,
+    Protocol1,
+    /// This build, limited to peer protocol 3.
+    Protocol3,
+    /// The programs in `BRICKFS_PREVIOUS_RELEASE`.
+    PreviousRelease,
     Current,
 }
 
 impl Build {
     /// The newest peer protocol and cluster version that it supports.
     fn versions(self) -> anyhow::Result<(u32, u32)> {
-        Ok(match (self, std::env::var_os("BRICKFS_PREVIOUS_RELEASE")) {
-            (Build::First, _) => (1, FIRST_CLUSTER_VERSION),
-            (Build::Previous, None) => (3, 7),
-            (Build::Previous, Some(dir)) => {
-                let version = run(Command::new(PathBuf::from(dir).join("brickd")).arg("--version"))?.ok()?;
+        Ok(match self {
+            Build::Protocol1 => (1, FIRST_CLUSTER_VERSION),
+            Build::Protocol3 => (3, 7),
+            Build::PreviousRelease => {
+                let version = run(Command::new(previous_program("brickd")?).arg("--version"))?.ok()?;
                 match version.split_whitespace().nth(1) {
                     Some("0.2.0") => (2, 6),
                     Some("0.3.0") => (3, 7),
                     _ => bail!("add the versions of {} to this test", version.trim()),
                 }
             }
-            (Build::Current, _) => (PEER_VERSIONS.max, CLUSTER_VERSION),
+            Build::Current => (PEER_VERSIONS.max, CLUSTER_VERSION),
         })
     }
 }
 
+fn previous_program(name: &str) -> anyhow::Result<String> {
+    let dir = std::env::var("BRICKFS_PREVIOUS_RELEASE").context("run this test with 'make upgrade-test'")?;
+    Ok(format!("{dir}/{name}"))
+}
+
 /// How to start a build of `program`.
-fn place(program: &str, build: Build, address: String) -> Place {
+fn place(program: &str, build: Build, address: String) -> anyhow::Result<Place> {
     let mut place = Place { address, words_before: Vec::new(), args: vec!["--log".to_owned(), LOG.to_owned()] };
-    match (build, std::env::var("BRICKFS_PREVIOUS_RELEASE")) {
-        (Build::Current, _) => {}
-        (Build::Previous, Ok(dir)) => {
+    match build {
+        Build::Current => {}
+        Build::PreviousRelease => {
             // Replaces the program that the harness names next.
-            let swap = ["sh", "-c", r#"shift; exec "$0" "$@""#, &format!("{dir}/{program}")];
+            let swap = ["sh", "-c", r#"shift; exec "$0" "$@""#, &previous_program(program)?];
             place.words_before = swap.map(str::to_owned).to_vec();
         }
-        (Build::Previous, Err(_)) => place.args.push("--max-protocol=3".to_owned()),
-        (Build::First, _) => place.args.push("--max-protocol=1".to_owned()),
+        Build::Protocol3 => place.args.push("--max-protocol=3".to_owned()),
+        Build::Protocol1 => place.args.push("--max-protocol=1".to_owned()),
     }
-    place
+    Ok(place)
 }
 
 /// Runs the previous release's `brickctl` against the first node, and returns its output.
 fn previous_brickctl(nodes: &Nodes, args: &[&str]) -> anyhow::Result<String> {
-    let dir = std::env::var_os("BRICKFS_PREVIOUS_RELEASE").map_or(programs_dir()?, PathBuf::from);
-    run(Command::new(dir.join("brickctl")).arg("--socket").arg(nodes.socket(1)).arg("-y").args(args))?.ok()
+    run(Command::new(previous_program("brickctl")?).arg("--socket").arg(nodes.socket(1)).arg("-y").args(args))?.ok()
 }
 
 /// The previous `brickctl` refuses replies with fields that it does not know.
@@ -145,7 +150,7 @@ impl Load {
     fn restart_as(&self, volume: &mut Copies, node: usize, build: Build) -> anyhow::Result<()> {
         volume.nodes.stop(node)?;
         self.wait_for_progress()?;
-        *volume.nodes.place_mut(node) = place("brickd", build, volume.nodes.address(node).to_owned());
+        *volume.nodes.place_mut(node) = place("brickd", build, volume.nodes.address(node).to_owned())?;
         volume.nodes.start(node)?;
         volume.wait_whole(node)?;
         volume.nodes.wait_healthy()?;
@@ -165,13 +170,13 @@ fn under_load(
     let dir = case.in_memory()?;
     let mut nodes = Nodes::none(&dir)?;
     for _ in 0..3 {
-        nodes.add_at(place("brickd", older, format!("127.0.0.1:{}", free_port()?)), None)?;
+        nodes.add_at(place("brickd", older, format!("127.0.0.1:{}", free_port()?))?, None)?;
     }
     nodes.join_all()?;
     nodes.wait_voters()?;
     let mut volume = Copies::start_with(nodes, dir.clone(), 3, 3, create_flags)?;
     volume.wait_whole(1)?;
-    let (older, source) = (place("brickfs", older, String::new()), format!("node-1:/{VOLUME}"));
+    let (older, source) = (place("brickfs", older, String::new())?, format!("node-1:/{VOLUME}"));
     let mounts = [Mount::start_at(&older, &volume.nodes.socket(1), &source, &dir.join("a"))?, volume.mount(2, "b")?];
     let mut first = Writer::new(&mounts[0].path().join("w0"), case.rng(0))?;
     let mut second = Writer::new(&mounts[1].path().join("w1"), case.rng(1))?;
@@ -236,9 +241,9 @@ fn has_negotiated(nodes: &Nodes, node: usize, version: u32) -> bool {
 }
 
 #[test]
-fn three_nodes_are_upgraded_one_at_a_time_under_load() {
+fn three_nodes_lift_a_limit_to_protocol_1_one_at_a_time_under_load() {
     case(MOUNT, |case| {
-        let volume = under_load(case, Build::First, &[], |volume, load| {
+        let volume = under_load(case, Build::Protocol1, &[], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
             wait_for_versions(&volume.nodes, [4, 1, 1], FIRST_CLUSTER_VERSION)?;
             ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 4));
@@ -262,37 +267,56 @@ fn three_nodes_are_upgraded_one_at_a_time_under_load() {
 }
 
 #[test]
-fn three_nodes_are_upgraded_with_a_rollback_under_load() {
+fn three_nodes_lift_a_limit_to_protocol_3_with_a_rollback_under_load() {
     case(MOUNT, |case| {
-        let (protocol, cluster_version) = Build::Previous.versions()?;
-        let volume = under_load(case, Build::Previous, &["--stripe", "3", "--block-size", "64K"], |volume, load| {
-            load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [4, protocol, protocol], cluster_version)?;
-            check_previous_brickctl(&volume.nodes)?;
+        let volume = upgrade_with_a_rollback(case, Build::Protocol3, 1, |_| Ok(()))?;
+        volume.nodes.brickctl(1, &["volume", "heal", VOLUME, "check"])?.ok().map(drop)
+    });
+}
 
-            load.restart_as(volume, 1, Build::Previous)?;
-            eventually_ok("the cluster records the rollback", PATIENCE, || {
-                let state = volume.nodes.cluster_json(2)?;
-                let nodes = state["nodes"].as_object().context("no nodes")?;
-                ensure!(nodes.values().all(|node| node["supports"] == cluster_version), "{state:#}");
-                Ok(())
-            })?;
-
-            (1..=3).try_for_each(|node| load.restart_as(volume, node, Build::Current))?;
-            wait_for_versions(&volume.nodes, [4, 4, 4], CLUSTER_VERSION)?;
-            check_previous_brickctl(&volume.nodes)?;
-            // The older mount and the locks from before the upgrade must also survive restarts at the new cluster version.
-            let restarts = if std::env::var_os("BRICKFS_PREVIOUS_RELEASE").is_some() { 3 } else { 1 };
-            (1..=restarts).try_for_each(|node| load.restart_as(volume, node, Build::Current))
-        })?;
-        check_quota_and_snapshot(&volume)?;
+#[test]
+fn the_previous_release_is_upgraded_with_a_rollback_under_load() {
+    case(MOUNT, |case| {
+        let volume = upgrade_with_a_rollback(case, Build::PreviousRelease, 3, check_previous_brickctl)?;
         previous_brickctl(&volume.nodes, &["volume", "heal", VOLUME, "check"]).map(drop)
     });
 }
 
-/// Both work on files that the previous release has written, and for its mounts.
-fn check_quota_and_snapshot(volume: &Copies) -> anyhow::Result<()> {
-    let (nodes, old) = (&volume.nodes, place("brickfs", Build::Previous, String::new()));
+/// Upgrades the first node, rolls it back, upgrades all, and then restarts `restarts` of them. Runs `check` after the first
+/// node's upgrade and after the last one's.
+fn upgrade_with_a_rollback(
+    case: &Case,
+    older: Build,
+    restarts: usize,
+    check: fn(&Nodes) -> anyhow::Result<()>,
+) -> anyhow::Result<Copies> {
+    let (protocol, cluster_version) = older.versions()?;
+    let volume = under_load(case, older, &["--stripe", "3", "--block-size", "64K"], |volume, load| {
+        load.restart_as(volume, 1, Build::Current)?;
+        wait_for_versions(&volume.nodes, [4, protocol, protocol], cluster_version)?;
+        check(&volume.nodes)?;
+
+        load.restart_as(volume, 1, older)?;
+        eventually_ok("the cluster records the rollback", PATIENCE, || {
+            let state = volume.nodes.cluster_json(2)?;
+            let nodes = state["nodes"].as_object().context("no nodes")?;
+            ensure!(nodes.values().all(|node| node["supports"] == cluster_version), "{state:#}");
+            Ok(())
+        })?;
+
+        (1..=3).try_for_each(|node| load.restart_as(volume, node, Build::Current))?;
+        wait_for_versions(&volume.nodes, [4, 4, 4], CLUSTER_VERSION)?;
+        check(&volume.nodes)?;
+        // The older mount and the locks from before the upgrade must also survive restarts at the new cluster version.
+        (1..=restarts).try_for_each(|node| load.restart_as(volume, node, Build::Current))
+    })?;
+    check_quota_and_snapshot(&volume, older)?;
+    Ok(volume)
+}
+
+/// Both work on files that the `older` build has written, and for its mounts.
+fn check_quota_and_snapshot(volume: &Copies, older: Build) -> anyhow::Result<()> {
+    let (nodes, old) = (&volume.nodes, place("brickfs", older, String::new())?);
     let mount = |name: &str| {
         Mount::start_at(&old, &nodes.socket(1), &format!("localhost:/{name}"), &volume.dir.join(format!("old-{name}")))
     };
