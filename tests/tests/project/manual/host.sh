@@ -37,7 +37,8 @@ mount --bind -o ro "$working_directory" source
 mount --bind -o ro "$programs" programs
 cp "$site/hosts" etc/hosts
 echo "$name" >etc/hostname
-# In a container, systemd ignores the lines of /etc/fstab whose source is below /dev.
+# In a container, systemd ignores the lines of /etc/fstab whose source is below /dev or a UUID.
+install -D "$(dirname "$0")/fstab-generator.sh" etc/systemd/system-generators/systemd-fstab-generator
 cp -a "$(<"$own/DISK")" disks/first
 cp -a "$(<"$own/NEW_DISK")" disks/new
 

@@ -73,6 +73,11 @@ impl Hosts {
         Ok(hosts)
     }
 
+    /// The directory that all machines see as `$SITE`.
+    pub fn site(&self) -> &Path {
+        &self.site
+    }
+
     /// Starts machines. Returns when `systemctl` works on them.
     pub fn power_on(&mut self, names: &[&'static str]) -> anyhow::Result<()> {
         let image = project_dir().join("target/tools/machine");

@@ -3,7 +3,9 @@
 mod boot;
 mod hosts;
 mod mirror;
+mod node_init;
 mod packages;
+mod peer_probe;
 mod procedures;
 mod reference;
 mod transcript;
