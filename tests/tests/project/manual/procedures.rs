@@ -18,6 +18,8 @@ pub const SOURCE_SECTION: &str = "Install from source";
 /// The installation sections before this one also run on the spare node.
 const FIRST_CLUSTER_SECTION: &str = "Form the cluster";
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
+/// From built packages to a mount on a client.
+const COMMANDS_TO_MOUNT_MAX: usize = 7;
 /// The operations sections are dealt out to this many tests, so that they run in parallel.
 const PARTS: usize = 3;
 
@@ -77,9 +79,26 @@ pub fn check_volume(hosts: &Hosts) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The page reaches a remote mount in a few commands, none of which hides a second one.
+fn check_brevity() -> anyhow::Result<()> {
+    let sections = parse("install.md", &read_page("install.md")?)?;
+    let steps: Vec<&Step> = sections.iter().flat_map(|section| &section.steps).collect();
+    let is_mount = |step: &&Step| step.host == "client1" && step.command.starts_with("mount -t brickfs ");
+    let count = steps.iter().position(is_mount).context("the client never mounts")? + 1;
+    ensure!(count <= COMMANDS_TO_MOUNT_MAX, "the mount is command {count}");
+    for step in &steps[..count] {
+        let is_chain = [";", "&", "||", "$(", "`"].iter().any(|sign| step.command.contains(sign));
+        ensure!(!is_chain, "{}: this line chains commands", step.place);
+    }
+    Ok(())
+}
+
 #[test]
 fn the_installation_page_works() {
-    case(NEEDS, |case| check_volume(&install(case, &[])?));
+    case(NEEDS, |case| {
+        check_brevity()?;
+        check_volume(&install(case, &[])?)
+    });
 }
 
 fn run_operations(part: usize) -> anyhow::Result<()> {
