@@ -6,11 +6,11 @@ use super::object::{self, ObjectState};
 use super::{GONE_XATTR, PosixStore, aside, check_place};
 use crate::brick::records::effect::Place;
 use crate::brick::records::meta::{META_XATTR, Meta, Position};
-use crate::brick::store::BrickStore as _;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::posix::apply::{UTIME_OMIT, unless};
-use crate::brick::store::posix::dirs::limbo_gfid;
+use crate::brick::store::posix::dirs::{limbo_gfid, read_meta_of_dir};
 use crate::brick::store::posix::{ReadError, errno, handle_path, open_dir, own_names, proc_path};
+use crate::brick::store::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -31,9 +31,34 @@ pub(super) fn any_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<
             Ok(None)
         }
         Ok(dir) => Ok(Some(dir)),
-        Err(Errno::ENOENT) => Ok(None),
+        Err(Errno::ENOENT) => dir_below_parked(store, gfid),
         Err(error) => Err(error),
     }
+}
+
+/// A heal can put a directory into one that is still parked here, because the parent's key may come later. Ordinary lookups
+/// do not lead through a parked directory.
+fn dir_below_parked(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<File>>, Errno> {
+    let (mut top, mut way) = (*gfid, Vec::new());
+    while !store.parked_dirs.contains(&top) {
+        if store.parked_dirs.is_empty() || way.len() >= DEPTH_MAX {
+            return Ok(None);
+        }
+        let Some(place) = place_of_dir(store, &top)? else { return Ok(None) };
+        way.push((std::mem::replace(&mut top, place.parent()), place.name));
+    }
+    let Some(parked) = parked_name_of_dir(store, &top)? else { return Ok(None) };
+    let mut dir = open_dir(&store.parked, &parked)?;
+    for (expected, name) in way.into_iter().rev() {
+        dir = match open_dir(&dir, &name) {
+            Ok(next) if read_meta_of_dir(&next)?.gfid == expected => next,
+            Ok(_) | Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+    }
+    let dir = Arc::new(dir);
+    store.dirs.put(*gfid, dir.clone());
+    Ok(Some(dir))
 }
 
 fn parked_name_of_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno> {

@@ -373,3 +373,20 @@ fn a_create_is_not_redone_for_a_file_that_has_become_an_orphan() {
     assert_eq!(brick.store.entry(&D, b"f"), Ok(None));
     assert!(brick.store.is_orphan(&F));
 }
+
+#[test]
+fn a_directory_that_was_healed_into_a_parked_one_is_found_after_a_restart() {
+    let (mut a, mut b, inner) = (brick(), Brick::new(), Gfid([0xe; 16]));
+    apply(&mut a, 2, vec![make(place(D, "inner"), inner, Kind::Directory)]);
+    // The member has a removal of /d that the primary has lost in a power loss.
+    apply(&mut b, 1, vec![make(place(Gfid::ROOT, "d"), D, Kind::Directory)]);
+    std::fs::rename(b.path.join("d"), b.path.join(".brickfs/parked/removed")).unwrap();
+    b.reopen();
+    copy(&mut a, &mut b, &object(inner));
+    b.reopen();
+    for key in [object(inner), object(D), entry(D, "inner"), entry(Gfid::ROOT, "d")] {
+        copy(&mut a, &mut b, &key);
+    }
+    assert!(b.path.join("d/inner").is_dir());
+    assert_eq!(std::fs::read_dir(b.path.join(".brickfs/limbo")).unwrap().count(), 0, "it exists twice");
+}
