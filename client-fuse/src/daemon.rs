@@ -173,6 +173,12 @@ fn mount(
         raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
         let session = serve(plan, session, &shifts, jobs)?;
         obey_signals(signals, point.clone(), Arc::new(Arc::downgrade(&fs).into()))?;
+        if kernel.writeback
+            && worker.is_some()
+            && let Err(error) = point.list_for_umount(&source)
+        {
+            tracing::warn!("only 'umount -c' will report queued changes that have failed: {error:#}");
+        }
         if let Some(warning) = &warning {
             tracing::warn!("{warning}");
             if plan.log_file.is_some() {

@@ -111,6 +111,17 @@ impl MountPoint {
         Ok(())
     }
 
+    /// Makes umount(8) call its helper for this mount. For root, it takes a shortcut that sees only the type `fuse`, unless
+    /// libmount's own table lists the directory. The mount must be serving.
+    pub fn list_for_umount(&self, source: &str) -> anyhow::Result<()> {
+        let flags = ["--internal-only", "--fake", "--no-canonicalize", "-t", FS_TYPE, "-o", "x-brickfs.writeback"];
+        let mut mount = Command::new("/bin/mount");
+        mount.args(flags).args(["--source", source, "--target"]).arg(&self.path);
+        let output = self.namespace.run(|| mount.output().context("cannot run /bin/mount"))?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+        Ok(())
+    }
+
     /// Removes a mount whose start has failed.
     pub fn undo_mount(&self) {
         if let Err(error) = self.unmount() {

@@ -119,6 +119,23 @@ fn a_fake_mount_checks_the_options_and_mounts_nothing() {
 }
 
 #[test]
+fn a_plain_umount_reports_a_queued_change_that_has_failed() {
+    case(NEEDS, |case| {
+        let (cluster, sandbox) = Sandbox::with_volume(case)?;
+        let (brickd, brick) = (cluster.brickd()?.pid(), cluster.bricks()[0].display());
+        let line = format!(
+            "mkdir -p /run/mount && mount -t tmpfs tmpfs /run/mount || exit
+             mount -T fstab -o writeback $PWD/point && mkdir point/new || exit
+             (cd point/new; kill -STOP {brickd}; mkdir sub; mkdir {brick}/new/sub; kill -CONT {brickd})
+             umount $PWD/point; echo $?; cat /run/mount/utab"
+        );
+        let output = sandbox.shell(&line)?.ok()?;
+        ensure!(output.trim() == "32" && sandbox.mounts().is_empty(), "{output}: {:?}", sandbox.mounts());
+        Ok(())
+    });
+}
+
+#[test]
 fn umount_waits_for_queued_changes_and_for_nothing_else() {
     case(NEEDS, |case| {
         let (cluster, sandbox) = Sandbox::with_volume(case)?;
