@@ -37,8 +37,8 @@ pub fn run(global: &Global, door: &Door, args: &Adopt) -> anyhow::Result<Outcome
 
 fn question(args: &Adopt) -> String {
     format!(
-        "{} becomes the brick of volume '{}', and must then be changed only through mounts. Stop all programs and \
-         exports that use it first. For a GlusterFS brick, 'gluster volume heal VOLUME info' must have listed nothing \
+        "{} becomes the brick of volume '{}', and must then be changed only through mounts. Its devices, FIFOs and \
+         sockets become empty files there. Stop all programs and exports that use it first. For a GlusterFS brick, 'gluster volume heal VOLUME info' must have listed nothing \
          before the volume was stopped; GlusterFS cannot use this brick again. Continue?",
         args.brick, args.name
     )
@@ -61,13 +61,17 @@ fn follow(global: &Global, door: &Door, args: &Adopt, mut report: AdoptionReport
         if global.output == Format::Text && (is_terminal || is_due) {
             // On a terminal: move up over the previous line and erase it.
             let erase = if is_terminal && shown.is_some() { "\x1b[A\x1b[K" } else { "" };
-            eprintln!("{erase}{}", progress_line(&report));
+            let has_begun = report.phase != AdoptionPhase::Checking;
+            let is_news = has_begun && shown.is_none_or(|(phase, _)| phase == AdoptionPhase::Checking);
+            let news =
+                if is_news { "The node now finishes the adoption, even if this command is interrupted.\n" } else { "" };
+            eprintln!("{erase}{news}{}", progress_line(&report));
             shown = Some((report.phase, Instant::now()));
         }
         // brickd holds each request for a second, which paces this loop.
         report = ask(door, &request).context(match args.check {
             true => "the check has not finished",
-            false => "the adoption has not finished; repeat the command to resume it",
+            false => "the adoption has not finished (repeat the command to resume it)",
         })?;
     }
     Ok(report)
@@ -77,10 +81,13 @@ fn progress_line(report: &AdoptionReport) -> String {
     let (done, all) = (report.converted_count, report.names_count);
     match report.phase {
         AdoptionPhase::Checking => format!("checking: {all} names, {}", size(report.used_bytes)),
+        AdoptionPhase::Converting if done == 0 && report.resumed => {
+            "removing the handles of the earlier attempt".to_owned()
+        }
         AdoptionPhase::Converting => {
             format!("converting {} {done} of {all} names", bar(done * 100 / all.max(done).max(1)))
         }
-        _ => "finishing".to_owned(),
+        _ => "verifying the names and creating the volume".to_owned(),
     }
 }
 

@@ -1,5 +1,5 @@
 //! `volume adopt`. The directory's node checks and converts it on a thread of its own, and then creates the volume, so an
-//! adoption outlives its `brickctl`. The cluster state knows nothing of it before that. After a restart of `brickd`, the
+//! conversion outlives its `brickctl`. The cluster state knows nothing of it before that. After a restart of `brickd`, the
 //! operator repeats the command.
 
 use crate::brick::store::adopt::{self, Adoption, Progress};
@@ -18,13 +18,16 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
 /// The most adoptions that a node runs, or remembers the results of.
 const JOBS_MAX: usize = 16;
 /// How long a request waits for the result before it reports the progress.
 const WAIT: Duration = Duration::from_secs(1);
+
+/// How long a converted brick waits for the cluster to accept its volume.
+const COMMIT_PATIENCE: Duration = Duration::from_secs(3600);
 
 /// The adoptions of this node, oldest first.
 #[derive(Default)]
@@ -123,12 +126,19 @@ impl Job {
         self.result.lock().unwrap_or_else(PoisonError::into_inner).is_none()
     }
 
+    fn is_checking(&self) -> bool {
+        self.progress.with(|report| report.phase == AdoptionPhase::Checking)
+    }
+
     fn run(&self, plan: &Plan) {
         let result = catch_unwind(AssertUnwindSafe(|| self.adopt(plan)));
         let result = result.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
         let result = result.map_err(|error| format!("{}: {error:#}", self.order.brick));
         match &result {
             Ok(phase) => tracing::info!(brick = self.order.brick, ?phase, "an adoption has ended"),
+            Err(_) if self.progress.is_abandoned() && self.is_checking() => {
+                tracing::info!(brick = self.order.brick, "an interrupted check has ended")
+            }
             Err(error) => tracing::error!("an adoption has failed: {error}"),
         }
         *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
@@ -146,17 +156,24 @@ impl Job {
         if self.order.check {
             return Ok(AdoptionPhase::Checked);
         }
-        adoption.convert(&plan.identity, &self.progress)?;
-        match plan.commit(plan.create.id.0, Command::CreateVolume(plan.create.clone()))? {
-            Some(refusal) => bail!("{refusal}"),
-            None => Ok(AdoptionPhase::Adopted),
+        // Ends the request that is waiting, so that the next one comes at once.
+        self.ended.notify_all();
+        ensure!(self.progress.await_request(), "the command was interrupted during the check, so nothing was changed");
+        for note in self.progress.with(|report| report.notes.clone()) {
+            tracing::warn!(brick = self.order.brick, "adopting: {note}");
         }
+        adoption.convert(&plan.identity, &self.progress)?;
+        plan.create_volume().map(|()| AdoptionPhase::Adopted)
     }
 
     fn wait(&self) -> anyhow::Result<AdoptionReport> {
-        let result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.ended.wait_timeout_while(result, WAIT, |result| result.is_none());
-        let result = waited.unwrap_or_else(PoisonError::into_inner).0.clone();
+        self.progress.note_request();
+        let mut guard = self.result.lock().unwrap_or_else(PoisonError::into_inner);
+        if guard.is_none() {
+            guard = self.ended.wait_timeout(guard, WAIT).unwrap_or_else(PoisonError::into_inner).0;
+        }
+        let result = guard.clone();
+        drop(guard);
         let report = self.progress.with(|report| report.clone());
         let phase = result.unwrap_or(Ok(report.phase)).map_err(|error| anyhow!(error))?;
         Ok(AdoptionReport { job: self.number, phase, ..report })
@@ -197,6 +214,24 @@ impl Plan {
             Some(created) => bail!("an earlier command has just created volume '{}' from it", created.map.name),
             None if is_given_up => Ok(()),
             None => bail!("an earlier command has created a volume from it: see 'brickctl volume list'"),
+        }
+    }
+
+    /// Tries again while the cluster has no quorum, because giving up would cost the whole conversion.
+    fn create_volume(&self) -> anyhow::Result<()> {
+        let started = Instant::now();
+        loop {
+            let outcome = self.commit(self.create.id.0, Command::CreateVolume(self.create.clone()));
+            let state = self.node.upgrade().context("brickd is stopping")?.state()?;
+            match outcome {
+                Ok(None) => return Ok(()),
+                // The cluster may have forgotten an earlier attempt that has succeeded.
+                _ if state.volume_by_id(self.create.id).is_some() => return Ok(()),
+                Ok(Some(refusal)) => bail!("{refusal}"),
+                Err(error) if started.elapsed() > COMMIT_PATIENCE => return Err(error),
+                Err(error) => tracing::warn!("cannot create the volume of an adopted brick yet: {error:#}"),
+            }
+            std::thread::sleep(WAIT);
         }
     }
 

@@ -1,5 +1,6 @@
 //! Walks a tree, and finds the objects that cannot be adopted. It changes nothing, not even access times.
 
+use super::convert::REPLACEMENT;
 use super::findings::{Findings, Problem};
 use super::links::MissingNames;
 use super::tree::{Object, entries};
@@ -12,7 +13,7 @@ use crate::brick::store::xattrs::is_private;
 use brickfs_common::attr::Kind;
 use brickfs_common::name::{RESERVED_XATTR_PREFIX, RESTORE_PREFIX};
 use brickfs_common::stripes::FILE_BYTES_MAX;
-use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
+use rustix::fs::{AtFlags, StatxAttributes};
 use rustix::io::{Errno, Result};
 use rustix::ioctl::{Getter, Opcode, ioctl, opcode};
 
@@ -96,6 +97,15 @@ impl Checker<'_> {
         self.findings.add_case(Problem::BeyondLimits, || format!("{}: {limit}", object.shown()));
     }
 
+    /// Fragments, shards and link files are incomplete wherever they are. The hash ranges of a volume that has shrunk are stale.
+    fn applies(&self, problem: Problem) -> bool {
+        match problem {
+            Problem::Distributed => self.adoption.mark.glusterfs && !self.adoption.has_one_set,
+            Problem::PendingHeal => self.adoption.mark.glusterfs,
+            _ => true,
+        }
+    }
+
     fn is_mount(&self, object: &Object<'_>) -> bool {
         let device = |object: &Object<'_>| (object.stat.stx_dev_major, object.stat.stx_dev_minor);
         object.parent.is_some()
@@ -103,6 +113,9 @@ impl Checker<'_> {
     }
 
     fn check(&mut self, object: &Object<'_>, depth: usize) -> Result<()> {
+        if self.progress.is_abandoned() {
+            return Err(Errno::CANCELED);
+        }
         if self.is_mount(object) {
             self.add(Problem::NestedMount, object);
             return Ok(());
@@ -134,7 +147,7 @@ impl Checker<'_> {
             } else if name == META_XATTR.as_bytes() {
                 record = Meta::decode(&value).ok();
             }
-            problems.extend(glusterfs::problem_of(name, &value).filter(|_| is_glusterfs));
+            problems.extend(glusterfs::problem_of(name, &value).filter(|problem| self.applies(*problem)));
             if !(name.starts_with(RESERVED_XATTR_PREFIX) || is_glusterfs && glusterfs::is_own_xattr(name)) {
                 names_bytes += name.len() + 1;
                 values_bytes += value.len();
@@ -148,9 +161,7 @@ impl Checker<'_> {
             self.exceeds("over 63 KiB of names or 8 MiB of values in extended attributes", object);
         }
         if let Some(block_bytes) = self.ext4_block_bytes.filter(|_| record.is_none()) {
-            // Inodes of 128 bytes have no room for attributes, nor for a birth time.
-            let is_small = object.stat.stx_mask & StatxFlags::BTIME.bits() == 0;
-            self.census.extra_blocks += u64::from(is_small || ext4_bytes > 0);
+            self.census.extra_blocks += u64::from(ext4_bytes > 0);
             if ext4_bytes + EXT4_BLOCK_RESERVE > block_bytes {
                 self.add(Problem::NoRoomForRecord, object);
             }
@@ -160,9 +171,14 @@ impl Checker<'_> {
 
     fn check_file(&mut self, file: &Object<'_>, record: Option<Meta>) -> Result<()> {
         let is_at = |path: Option<String>| path.map_or(Ok(false), |path| file.is_at(&self.adoption.root, &path));
+        let is_special = record.as_ref().is_some_and(|record| record.kind.is_record());
+        let has_spare_link = is_at(is_special.then(|| format!("{DOT_DIR}/tmp/{REPLACEMENT}")))?;
         let has_handle = is_at(record.map(|record| format!("{DOT_DIR}/handles/{}", handle_path(&record.gfid))))?;
         let has_gluster_link = self.adoption.mark.glusterfs && is_at(glusterfs::link_of(file)?)?;
-        let names = file.stat.stx_nlink.saturating_sub(u32::from(has_handle) + u32::from(has_gluster_link));
+        let names = file
+            .stat
+            .stx_nlink
+            .saturating_sub([has_handle, has_spare_link, has_gluster_link].map(u32::from).iter().sum());
         if !self.missing.count(file.stat.stx_ino, names) {
             return Ok(());
         }
@@ -212,6 +228,7 @@ impl Checker<'_> {
             match Object::at(&dir, &name, Some(object)).and_then(|child| self.check(&child, depth + 1)) {
                 // `--check` may run while the tree is in use.
                 Ok(()) | Err(Errno::NOENT) => {}
+                Err(Errno::CANCELED) => return Err(Errno::CANCELED),
                 Err(error) => {
                     self.findings.add_case(Problem::Unreadable, || format!("{}: {error}", object.shown_with(&name)));
                 }

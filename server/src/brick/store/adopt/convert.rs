@@ -3,9 +3,9 @@
 
 use super::check::DEPTH_MAX;
 use super::tree::{Object, entries, timestamp};
-use super::{MARK_XATTR, Mark, Progress, glusterfs};
+use super::{MARK_XATTR, Mark, Progress, glusterfs, names};
 use crate::brick::records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, META_XATTR, Meta, Position};
-use crate::brick::store::fs::{self, File};
+use crate::brick::store::fs::{self, Entry, File};
 use crate::brick::store::gfids::GfidSource;
 use crate::brick::store::posix::records::dir_handle_text;
 use crate::brick::store::posix::{dir_handle_path, handle_path};
@@ -20,6 +20,10 @@ use std::path::Path;
 
 /// Holds a directory's mtime while the adoption changes its entries.
 const MTIME_XATTR: &str = "trusted.brickfs.mtime";
+/// Below the position of every effect. Crash recovery would take 0 to mean that it cannot tell which effects an object has seen.
+const ADOPTED_AT: Position = Position { epoch: 0, seq: 1 };
+/// The name in `tmp` from which a special file is replaced.
+pub const REPLACEMENT: &str = "special";
 const FLAGS: [(&[u8], u16); 3] = [
     (b"security.capability", HAS_CAPABILITY),
     (b"system.posix_acl_access", HAS_ACCESS_ACL),
@@ -33,6 +37,7 @@ pub struct Converter<'a> {
     tmp: File,
     mark: Mark,
     gfids: GfidSource,
+    names_sum: u64,
     progress: &'a Progress,
 }
 
@@ -56,7 +61,15 @@ pub fn restore_mtime(dir: &Object<'_>) -> anyhow::Result<()> {
 impl<'a> Converter<'a> {
     pub fn new(dot: &Path, mark: Mark, progress: &'a Progress) -> std::io::Result<Converter<'a>> {
         let [root, handles, tmp] = ["..", "handles", "tmp"].map(|name| File::open(dot.join(name)));
-        Ok(Converter { root: root?, handles: handles?, tmp: tmp?, mark, gfids: GfidSource::default(), progress })
+        Ok(Converter {
+            root: root?,
+            handles: handles?,
+            tmp: tmp?,
+            mark,
+            gfids: GfidSource::default(),
+            names_sum: 0,
+            progress,
+        })
     }
 
     /// Converts everything below a directory, and returns the number of its subdirectories.
@@ -67,7 +80,7 @@ impl<'a> Converter<'a> {
         let dir = object.open().with_context(|| failed(b""))?;
         let mut subdirs = 0;
         for entry in entries(&dir).with_context(|| failed(b""))? {
-            let name = entry.with_context(|| failed(b""))?.name;
+            let Entry { name, mut inode, .. } = entry.with_context(|| failed(b""))?;
             if depth == 0 && self.mark.is_internal(&name) {
                 continue;
             }
@@ -77,12 +90,18 @@ impl<'a> Converter<'a> {
                 let count = self.convert_entries(&child, own)?;
                 self.convert_directory(&child, own, gfid, count).with_context(|| failed(&name))?;
                 subdirs += 1;
-            } else {
-                self.convert_file(&child, object).with_context(|| failed(&name))?;
+            } else if self.convert_file(&child, object).with_context(|| failed(&name))? {
+                inode = Object::at(&dir, &name, None).with_context(|| failed(&name))?.stat.stx_ino;
             }
+            self.names_sum = self.names_sum.wrapping_add(names::term(object, &name, inode));
             self.progress.with(|report| report.converted_count += 1);
         }
         Ok(subdirs)
+    }
+
+    /// The sum of the names that were converted, see `names`.
+    pub fn names_sum(&self) -> u64 {
+        self.names_sum
     }
 
     /// Call it after the last change to the root's entries.
@@ -99,11 +118,12 @@ impl<'a> Converter<'a> {
         Ok(self.in_bucket(gfid, || fs::symlinkat(&self.handles, dir_handle_path(&gfid), &text))?)
     }
 
-    fn convert_file(&mut self, file: &Object<'_>, parent: &Object<'_>) -> anyhow::Result<()> {
+    /// Returns whether the name has got another inode.
+    fn convert_file(&mut self, file: &Object<'_>, parent: &Object<'_>) -> anyhow::Result<bool> {
         let old = read_record(file)?;
         if old.as_ref().map_or(Ok(false), |old| file.is_at(&self.handles, &handle_path(&old.gfid)))? {
             // Another name of it has been converted.
-            return Ok(());
+            return Ok(false);
         }
         if self.mark.glusterfs
             && let Some(link) = glusterfs::link_of(file)?
@@ -121,11 +141,16 @@ impl<'a> Converter<'a> {
             (record.kind, record.rdev) = (special.kind, special.rdev);
         }
         write_record(file, &record)?;
-        if record.kind.is_record() {
-            save_mtime(parent)?;
-            return Ok(self.replace_special(file, gfid)?);
+        if !file.kind().is_record() {
+            match self.in_bucket(gfid, || fs::linkat(file.dir, file.name, &self.handles, handle_path(&gfid))) {
+                // An earlier run has replaced this name, and this run another name of the same special file.
+                Err(Errno::EXIST) if record.kind.is_record() => {}
+                linked => return Ok(linked.map(|()| false)?),
+            }
         }
-        Ok(self.in_bucket(gfid, || fs::linkat(file.dir, file.name, &self.handles, handle_path(&gfid)))?)
+        save_mtime(parent)?;
+        self.replace_special(file, gfid)?;
+        Ok(true)
     }
 
     /// Removes the attributes of GlusterFS and of earlier bricks from an object, and returns its new record.
@@ -153,7 +178,7 @@ impl<'a> Converter<'a> {
             // A birth time of 0 would mark a directory as the placeholder of a heal.
             btime: old.map_or(timestamp(born), |old| old.btime).max(Timestamp { sec: 1, nsec: 0 }),
             ctime,
-            position: Position::default(),
+            position: ADOPTED_AT,
             home: SetId(0),
             rdev: rustix::fs::makedev(stat.stx_rdev_major, stat.stx_rdev_minor) as u32,
             subdirs: 0,
@@ -170,8 +195,8 @@ impl<'a> Converter<'a> {
             Err(Errno::EXIST) => {}
             file => copy_attributes(&Object::at(special.dir, special.name, None)?, &file?)?,
         }
-        fs::linkat(&self.handles, handle.as_str(), &self.tmp, "special")?;
-        fs::renameat(&self.tmp, "special", special.dir, special.name)
+        fs::linkat(&self.handles, handle.as_str(), &self.tmp, REPLACEMENT)?;
+        fs::renameat(&self.tmp, REPLACEMENT, special.dir, special.name)
     }
 
     /// Creates a handle, and first its directory if that is missing.

@@ -10,6 +10,7 @@ const EXAMPLES_MAX: usize = 10;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Problem {
     NotLocal,
+    MissingFeature,
     ReadOnly,
     IsBrick,
     InsideBrick,
@@ -17,6 +18,7 @@ pub enum Problem {
     Distributed,
     Dispersed,
     Sharded,
+    LinkFile,
     Arbiter,
     NestedMount,
     NestedBrick,
@@ -43,13 +45,21 @@ pub enum Problem {
 }
 
 impl Problem {
+    const FIRST_FORCEABLE: Problem = Problem::RootFileSystem;
+
     fn is_forceable(self) -> bool {
-        self >= Problem::RootFileSystem
+        self >= Problem::FIRST_FORCEABLE
     }
 
     fn text(self) -> &'static str {
         match self {
             Problem::NotLocal => "It is not on a local file system with extended attributes: use XFS, btrfs or ext4",
+            Problem::MissingFeature => {
+                "Its file system lacks ACLs or timestamps in nanoseconds: mount it with 'acl', or copy the data"
+            }
+            Problem::LinkFile => {
+                "These are link files of GlusterFS, whose data is on another brick: if the volume has one replica set, remove them"
+            }
             Problem::ReadOnly => "Its file system is read-only: remount it for writing",
             Problem::IsBrick => {
                 "It is a brick of another volume, perhaps of a deleted one: if that volume is gone and had no other \
@@ -64,7 +74,7 @@ impl Problem {
                 "Its GlusterFS volume is dispersed, so it has only fragments: copy through a mount instead"
             }
             Problem::Sharded => "GlusterFS has split these files into shards: copy through a mount instead",
-            Problem::Arbiter => "All its files are empty, as on a GlusterFS arbiter: adopt a data brick",
+            Problem::Arbiter => "It seems to be a GlusterFS arbiter, whose files are empty: adopt a data brick",
             Problem::NestedMount => "These are mount points or btrfs subvolumes: unmount them, or move them out",
             Problem::NestedBrick => {
                 "These are bricks of BrickFS or GlusterFS: adopt such a brick itself, or move it out"
@@ -151,9 +161,14 @@ impl Findings {
     }
 
     /// The obstacles that remain, and the notes.
-    pub fn into_report(self, force: bool) -> (Vec<Obstacle>, Vec<String>) {
-        let remaining = self.problems.into_iter().filter(|(problem, _)| !(force && problem.is_forceable()));
-        let obstacles = remaining.map(|(problem, (count, examples))| Obstacle {
+    pub fn into_report(mut self, force: bool) -> (Vec<Obstacle>, Vec<String>) {
+        let accepted = if force { self.problems.split_off(&Problem::FIRST_FORCEABLE) } else { BTreeMap::new() };
+        for (problem, (count, examples)) in accepted {
+            let what = problem.text().split(": ").next().unwrap_or_default();
+            let cases = if count == 0 { String::new() } else { format!(" ({count} in all): {}", examples.join(", ")) };
+            self.notes.push(format!("--force has accepted this. {what}{cases}"));
+        }
+        let obstacles = self.problems.into_iter().map(|(problem, (count, examples))| Obstacle {
             problem: problem.text().to_owned(),
             count,
             examples,

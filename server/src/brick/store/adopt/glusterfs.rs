@@ -7,13 +7,13 @@ use brickfs_common::ids::Gfid;
 use rustix::io::Result;
 use std::collections::BTreeMap;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The directory in a brick's root with a hard link to every file.
 pub const OWN_DIR: &str = ".glusterfs";
 /// Begins the name of a directory in the root, where heals park renamed directories.
 const PARKING_PREFIX: &[u8] = b".glusterfs-anonymous-inode-";
-const VOLUMES_DIR: &str = "/var/lib/glusterd/vols";
+const GLUSTERD_DIR: &str = "/var/lib/glusterd";
 const VOLUME_ID_XATTR: &[u8] = b"trusted.glusterfs.volume-id";
 const GFID_XATTR: &[u8] = b"trusted.gfid";
 const TIMES_XATTR: &[u8] = b"trusted.glusterfs.mdata";
@@ -25,6 +25,8 @@ const ADOPTED_ID: &[u8; 16] = b"adopted: BrickFS";
 /// What is known of a brick's volume.
 #[derive(Clone, Copy)]
 pub struct Volume {
+    pub id: Option<[u8; 16]>,
+    pub has_one_set: bool,
     /// Its mounts have shown the times from an attribute, instead of those of the brick's files.
     pub has_mdata: bool,
     pub may_have_arbiters: bool,
@@ -42,41 +44,66 @@ pub fn volume_id(dir: &Object<'_>) -> Result<Option<Vec<u8>>> {
     Ok(dir.xattr(VOLUME_ID_XATTR)?.filter(|id| id != ADOPTED_ID))
 }
 
-/// Checks the volume of a brick. `None` if the directory is no brick, or `lock_out` has run.
-pub fn check_volume(path: &Path, root: &Object<'_>, findings: &mut Findings) -> Result<Option<Volume>> {
-    let id = match root.xattr(VOLUME_ID_XATTR)? {
-        Some(id) if id == ADOPTED_ID => return Ok(None),
-        // Operators remove the ID to reuse a brick.
-        None if !path.join(OWN_DIR).is_dir() => return Ok(None),
-        id => id,
-    };
-    let Some(info) = id.and_then(|id| find_info(Path::new(VOLUMES_DIR), &id)) else {
+/// Checks the volume of a brick. `earlier` is the ID that `lock_out` has replaced. `None` if the directory is no brick.
+pub fn check_volume(
+    path: &Path,
+    root: &Object<'_>,
+    earlier: Option<[u8; 16]>,
+    findings: &mut Findings,
+) -> Result<Option<Volume>> {
+    let id = volume_id(root)?.and_then(|id| id.try_into().ok()).or(earlier);
+    // Operators remove the ID to reuse a brick.
+    if id.is_none() && !path.join(OWN_DIR).is_dir() {
+        return Ok(None);
+    }
+    findings
+        .note("only the other replicas know whether this one is stale, so keep them until you have verified the data");
+    let Some((dir, info)) = id.and_then(find_volume) else {
         findings.add(Problem::GlusterUnknown);
-        return Ok(Some(Volume { has_mdata: true, may_have_arbiters: true }));
+        return Ok(Some(Volume { id, has_mdata: true, may_have_arbiters: true, has_one_set: false }));
     };
     let number = |key: &str| info.get(key).and_then(|value| value.parse::<u32>().ok()).unwrap_or(0);
     if number("status") == 1 {
         findings.add(Problem::GlusterStarted);
     }
+    let has_one_set = number("count") <= number("replica_count").max(number("disperse_count")).max(1);
+    if !has_one_set {
+        findings.add(Problem::Distributed);
+    }
     if number("disperse_count") > 0 {
         findings.add(Problem::Dispersed);
-    } else if number("count") > number("replica_count").max(1) {
-        findings.add(Problem::Distributed);
+    }
+    let may_have_arbiters = number("arbiter_count") > 0;
+    // The arbiter is the third brick of its set.
+    if may_have_arbiters && info.get("brick-2").is_some_and(|brick| is_local_at(&dir.join("bricks").join(brick), path))
+    {
+        findings.add(Problem::Arbiter);
     }
     let is_off = |value: &String| ["off", "no", "false", "disable", "0"].contains(&value.to_lowercase().as_str());
     let has_mdata = !info.get("features.ctime").is_some_and(is_off);
-    Ok(Some(Volume { has_mdata, may_have_arbiters: number("arbiter_count") > 0 }))
+    Ok(Some(Volume { id, has_mdata, may_have_arbiters, has_one_set }))
 }
 
-/// The keys and values in the `info` file of the volume with this ID.
-fn find_info(volumes: &Path, id: &[u8]) -> Option<BTreeMap<String, String>> {
-    let wanted = Gfid::from_slice(id)?.hex();
-    std::fs::read_dir(volumes).ok()?.flatten().find_map(|volume| {
-        let text = std::fs::read_to_string(volume.path().join("info")).ok()?;
-        let pairs = text.lines().filter_map(|line| line.split_once('='));
-        let info: BTreeMap<String, String> = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
-        (info.get("volume-id")?.replace('-', "") == wanted).then_some(info)
+/// The keys and values in one of glusterd's files; none if it cannot be read.
+fn read_settings(file: &Path) -> BTreeMap<String, String> {
+    let text = std::fs::read_to_string(file).unwrap_or_default();
+    let pairs = text.lines().filter_map(|line| line.split_once('='));
+    pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+}
+
+/// glusterd's directory for the volume with this ID, and its `info` file.
+fn find_volume(id: [u8; 16]) -> Option<(PathBuf, BTreeMap<String, String>)> {
+    std::fs::read_dir(Path::new(GLUSTERD_DIR).join("vols")).ok()?.flatten().find_map(|volume| {
+        let info = read_settings(&volume.path().join("info"));
+        (info.get("volume-id")?.replace('-', "") == Gfid(id).hex()).then(|| (volume.path(), info))
     })
+}
+
+/// Whether glusterd's file about a brick names this machine and this directory.
+fn is_local_at(file: &Path, path: &Path) -> bool {
+    let (brick, node) = (read_settings(file), read_settings(&Path::new(GLUSTERD_DIR).join("glusterd.info")));
+    let is_local = brick.get("uuid").is_some_and(|uuid| node.get("UUID") == Some(uuid));
+    is_local && brick.get("path").is_some_and(|stored| std::fs::canonicalize(stored).is_ok_and(|stored| stored == path))
 }
 
 /// The obstacle that an extended attribute reveals, if any.
@@ -84,7 +111,7 @@ pub fn problem_of(name: &[u8], value: &[u8]) -> Option<Problem> {
     const WHOLE_RANGE: [u8; 8] = [0, 0, 0, 0, 0xff, 0xff, 0xff, 0xff];
     match name {
         b"trusted.glusterfs.dht" if !value.ends_with(&WHOLE_RANGE) => Some(Problem::Distributed),
-        b"trusted.glusterfs.dht.linkto" => Some(Problem::Distributed),
+        b"trusted.glusterfs.dht.linkto" => Some(Problem::LinkFile),
         b"trusted.bit-rot.bad-file" => Some(Problem::KnownBad),
         _ if name.starts_with(b"trusted.ec.") => Some(Problem::Dispersed),
         _ if name.starts_with(b"trusted.glusterfs.shard.") => Some(Problem::Sharded),

@@ -1,7 +1,7 @@
 //! Turns a directory with files into a brick, without reading or writing their contents.
 //!
 //! ```text
-//! check ─▶ mark ─▶ new .brickfs ─▶ convert each object ─▶ remove .glusterfs ─▶ flush ─▶ format ─▶ unmark
+//! check ─▶ mark ─▶ new .brickfs ─▶ convert each object ─▶ remove .glusterfs ─▶ verify names ─▶ format ─▶ unmark
 //! ```
 //!
 //! The check changes nothing. The mark is an attribute of the root, and says that `.brickfs` is an unfinished one of
@@ -13,6 +13,8 @@ mod convert;
 mod findings;
 mod glusterfs;
 mod links;
+mod names;
+mod progress;
 mod site;
 mod space;
 mod tree;
@@ -20,14 +22,15 @@ mod users;
 
 use crate::brick::store::format::{BrickIdentity, DOT_DIR, make_dot_dir, write_format};
 use crate::brick::store::fs::{self, File};
-use anyhow::Context as _;
-use brickfs_common::cluster::adoption::{AdoptionPhase, AdoptionReport};
+use anyhow::{Context as _, ensure};
+use brickfs_common::cluster::adoption::AdoptionPhase;
+use brickfs_common::ids::Gfid;
 use findings::{Findings, Problem};
+pub use progress::Progress;
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use tree::Object;
 
 /// The stack that a thread needs for the deepest tree.
@@ -41,17 +44,8 @@ struct Mark {
     glusterfs: bool,
     /// GlusterFS has kept the times in an attribute.
     has_mdata: bool,
-}
-
-/// The report of an adoption, which other threads read while it runs.
-#[derive(Default)]
-pub struct Progress(Mutex<AdoptionReport>);
-
-impl Progress {
-    /// Reads or changes the report.
-    pub fn with<T>(&self, access: impl FnOnce(&mut AdoptionReport) -> T) -> T {
-        access(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
-    }
+    /// The ID of its GlusterFS volume.
+    volume: Option<[u8; 16]>,
 }
 
 /// A directory that is being adopted. It holds a lock that keeps other adoptions out.
@@ -60,6 +54,8 @@ pub struct Adoption {
     root: File,
     mark: Mark,
     is_resumed: bool,
+    /// glusterd says that the brick's volume has one replica set.
+    has_one_set: bool,
 }
 
 /// Whether a brick has been opened for serving since it was created.
@@ -81,7 +77,8 @@ impl Adoption {
         let root = File::open_with(path, OFlags::DIRECTORY | OFlags::NOFOLLOW).context("cannot open the directory")?;
         rustix::fs::flock(root.as_linux()?, FlockOperation::NonBlockingLockExclusive)
             .context("another program or adoption has locked the directory")?;
-        let mut adoption = Adoption { path: path.to_owned(), root, mark: Mark::default(), is_resumed: false };
+        let mut adoption =
+            Adoption { path: path.to_owned(), root, mark: Mark::default(), is_resumed: false, has_one_set: false };
         if site::check(path, &adoption.root, &mut findings)? {
             adoption.check_contents(is_abandoned, &mut findings, progress)?;
         }
@@ -105,9 +102,10 @@ impl Adoption {
             findings.add(Problem::IsBrick);
             return Ok(());
         }
-        let volume = glusterfs::check_volume(&self.path, &root, findings)?;
-        let found = volume.map(|volume| Mark { glusterfs: true, has_mdata: volume.has_mdata });
-        self.mark = found.or(stored).unwrap_or_default();
+        let volume = glusterfs::check_volume(&self.path, &root, stored.and_then(|mark| mark.volume), findings)?;
+        let found = volume.map(|volume| Mark { glusterfs: true, has_mdata: volume.has_mdata, volume: volume.id });
+        self.mark = stored.filter(|mark| mark.glusterfs).or(found).unwrap_or_default();
+        self.has_one_set = volume.is_some_and(|volume| volume.has_one_set);
         progress.with(|report| (report.glusterfs, report.resumed) = (self.mark.glusterfs, self.is_resumed));
         let census = check::walk(self, &root, findings, progress)?;
         if volume.is_some_and(|volume| volume.may_have_arbiters) && census.has_only_empty_files() {
@@ -135,12 +133,16 @@ impl Adoption {
         }
         flush()?;
         let mut converter = convert::Converter::new(&dot, self.mark, progress)?;
-        let subdirs = converter.convert_entries(&root, brickfs_common::ids::Gfid::ROOT)?;
+        let subdirs = converter.convert_entries(&root, Gfid::ROOT)?;
         progress.with(|report| report.phase = AdoptionPhase::Finishing);
         if self.mark.glusterfs {
             remove_if_present(&self.path.join(glusterfs::OWN_DIR))?;
         }
         converter.finish_root(&root, subdirs)?;
+        ensure!(
+            names::sum_of_tree(&root, self.mark, 0).context("cannot verify the names")? == converter.names_sum(),
+            "a program has created, renamed or deleted files during the conversion: stop it"
+        );
         flush()?;
         write_format(&dot, identity)?;
         File::open(&dot)?.sync_all()?;

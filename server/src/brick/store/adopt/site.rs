@@ -5,7 +5,7 @@ use super::tree::{Object, one_line};
 use super::{MARK_XATTR, glusterfs};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::images::btrfs;
-use rustix::fs::{FsWord, OFlags, StatVfsMountFlags};
+use rustix::fs::{FsWord, OFlags, StatVfsMountFlags, StatxFlags};
 use rustix::io::Errno;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -15,10 +15,15 @@ const NOT_LOCAL: [FsWord; 3] = [libc::FUSE_SUPER_MAGIC, libc::NFS_SUPER_MAGIC, l
 
 /// Returns whether the tree itself can be checked.
 pub fn check(path: &Path, root: &File, findings: &mut Findings) -> anyhow::Result<bool> {
-    let fs_type = fs::fstatfs(root)?.f_type;
-    if NOT_LOCAL.contains(&fs_type) || Object::root(root)?.xattr(MARK_XATTR) == Err(Errno::OPNOTSUPP) {
+    let (fs_type, object) = (fs::fstatfs(root)?.f_type, Object::root(root)?);
+    if NOT_LOCAL.contains(&fs_type) || object.xattr(MARK_XATTR) == Err(Errno::OPNOTSUPP) {
         findings.add(Problem::NotLocal);
         return Ok(false);
+    }
+    // ext4 with inodes of 128 bytes has neither birth times nor nanoseconds.
+    let has_small_inodes = fs_type == libc::EXT4_SUPER_MAGIC && object.stat.stx_mask & StatxFlags::BTIME.bits() == 0;
+    if has_small_inodes || object.xattr("system.posix_acl_access") == Err(Errno::OPNOTSUPP) {
+        findings.add(Problem::MissingFeature);
     }
     if fs::fstatvfs(root)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
         findings.add(Problem::ReadOnly);
