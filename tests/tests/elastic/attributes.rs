@@ -4,7 +4,10 @@ use crate::pool::{Pool, moved};
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::copies::{Copies, VOLUME};
+use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::nodes::brick_on;
+use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree, xattrs_of};
 use rustix::fs::{AtFlags, CWD, FileType, Mode, Timespec, Timestamps, XattrFlags};
 use std::fs::{self, File, Permissions};
@@ -150,6 +153,23 @@ fn scanning_and_copying_update_no_access_time() {
         for path in &paths {
             ensure!(fs::metadata(path).at(path)?.atime() == PAST, "{} has been accessed", path.display());
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn new_files_on_a_reset_brick_do_not_inherit_the_default_acl_of_the_root() {
+    case(&[Need::Root, Need::Fuse, Need::Program("setfacl")], |case| {
+        let copies = Copies::start(case, 1, 3)?;
+        let mount = copies.mount(1, "mnt")?;
+        shell(r#"mkdir "$1/plain" && setfacl -m d:u:9:rwx "$1""#, &[&mount.path()])?.ok()?;
+        let (node, brick) = &copies.members(0)[2];
+        let reset = ["volume", "reset-brick", VOLUME, &brick_on(*node, brick)];
+        copies.nodes.brickctl(1, &reset)?.ok()?;
+        copies.wait_whole(1)?;
+        shell(r#"touch "$1/plain/file" && mkdir "$1/plain/dir" && sync "$1/plain""#, &[&mount.path()])?.ok()?;
+        let acls = shell(r#"getfacl -s "$1/plain/file" "$1/plain/dir""#, &[brick])?.ok()?;
+        ensure!(acls.is_empty(), "{acls}");
         Ok(())
     });
 }

@@ -1,5 +1,6 @@
 //! Volumes that grow, shrink and change their replica count.
 
+mod adoption;
 mod attributes;
 mod backups;
 mod btrfs;

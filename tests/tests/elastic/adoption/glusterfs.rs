@@ -1,0 +1,120 @@
+//! Bricks that a real GlusterFS has written.
+
+use super::bench::{Bench, NEEDS, census, must_equal, script};
+use super::power_loss;
+use super::refusals::must_refuse;
+use anyhow::ensure;
+use brickfs_tests::case::{case, long_case, say};
+use brickfs_tests::loop_fs::Kind;
+use brickfs_tests::needs::Need;
+use brickfs_tests::run::{run, shell};
+use std::process::Command;
+use std::time::Duration;
+
+const GLUSTERFS: &[Need] = &[
+    Need::NetNamespaces,
+    Need::Overlay,
+    Need::Path(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/glusterfs")),
+];
+
+/// Runs commands with the functions of `glusterfs.sh`. `$at` is the place for bricks.
+fn glusterfs(bench: &Bench, commands: &str) -> anyhow::Result<String> {
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "--net", "--uts", "--pid", "--fork", "--mount-proc", "--kill-child"]);
+    command.arg(script("glusterfs.sh")).arg(&bench.dir).arg(format!(r#"at="$host:$dir/disk"; {commands}"#));
+    run(&mut command)?.ok()
+}
+
+/// Creates and stops the volume `old`, with the bricks `g0` and `g1`. Returns the census of its mount.
+fn replicated(bench: &Bench, files: usize) -> anyhow::Result<String> {
+    let commands = format!(
+        r#"g volume create old replica 2 "$at"/g{{0,1}} force; start old
+        many() {{ mkdir "$1/many"; for n in $(seq {files}); do echo $n >"$1/many/$n.new"; mv "$1"/many/$n{{.new,}}; done; }}
+        on_mount old many; on_mount old "$here/fill.sh"; on_mount old "$here/census.sh"
+        is_healed() {{ [ "$(gluster volume heal old info | grep -c 'entries: 0')" = 2 ]; }}
+        wait_for is_healed; g volume stop old"#
+    );
+    glusterfs(bench, &commands)
+}
+
+#[test]
+fn a_glusterfs_brick_is_equal_after_power_losses_adoption_replication_and_a_rebalance() {
+    case(&[NEEDS, GLUSTERFS].concat(), |case| {
+        let mut bench = Bench::new(case, Kind::Xfs, 2)?;
+        let (before, brick) = (replicated(&bench, 100)?, bench.disk.path().join("g1"));
+        // GlusterFS shows the time in its attribute, whatever a heal has left on the brick.
+        shell(r#"touch "$1/odd/data""#, &[&brick])?.ok()?;
+        must_refuse(&bench, &brick.join("odd"), &[], &["inside a GlusterFS brick", "hard links outside"])?;
+        power_loss::in_each_phase(&mut bench, &brick)?;
+        bench.adopt(&brick, &[])?.ok()?;
+        bench.must_serve_and_grow(&before)
+    });
+}
+
+#[test]
+fn soak_glusterfs_refuses_an_adopted_brick_and_continues_with_its_other_replica() {
+    case(&[NEEDS, GLUSTERFS].concat(), |case| {
+        let bench = Bench::new(case, Kind::Xfs, 1)?;
+        let (before, brick) = (replicated(&bench, 3)?, bench.disk.path().join("g1"));
+        ensure!(bench.adopt(&brick, &[])?.ok()?.contains("a GlusterFS brick"));
+        let way_back = r#"if g volume start old force; then exit 1; fi
+            g volume remove-brick old replica 1 "$at/g1" force; start old; on_mount old "$here/census.sh""#;
+        must_equal(&before, &glusterfs(&bench, way_back)?)?;
+        bench.volume(&["start"])?.ok()?;
+        bench.must_serve(&before)
+    });
+}
+
+#[test]
+fn soak_glusterfs_bricks_without_all_the_data_are_refused() {
+    case(&[NEEDS, GLUSTERFS].concat(), |case| {
+        let bench = Bench::new(case, Kind::Xfs, 1)?;
+        let volumes = r#"write() { head -c 9M /dev/urandom >"$1/file"; }
+            make() { g volume create "$@" force; [ "$1" != shards ] || g volume set shards features.shard on features.shard-block-size 4MB; start "$1"; on_mount "$1" write; }
+            make spread "$at"/spread{0,1}; make coded disperse 3 "$at"/coded{0,1,2}; make shards "$at/shards"
+            make arbiter replica 3 arbiter 1 "$at"/arbiter{0,1,2}; make behind replica 2 "$at"/behind{0,1}
+            g volume reset-brick behind "$at/behind0" start; on_mount behind write
+            for volume in spread coded shards arbiter behind; do g volume stop $volume; done
+            make running "$at/running""#;
+        glusterfs(&bench, volumes)?;
+        let refuse = |name: &str, args: &[&str], problem: &str| {
+            must_refuse(&bench, &bench.disk.path().join(name), args, &[problem])
+        };
+        for (brick, problem) in
+            [("spread0", "distributed"), ("coded0", "dispersed"), ("shards", "shards"), ("arbiter2", "arbiter")]
+        {
+            refuse(brick, &["--force"], problem)?;
+        }
+        shell(r#"echo stray >"$1/arbiter2/stray""#, &[&bench.disk.path()])?.ok()?;
+        refuse("arbiter2", &["--force"], "arbiter")?;
+        std::fs::remove_file(bench.disk.path().join("arbiter2/stray"))?;
+        refuse("behind1", &[], "heals pending")?;
+        refuse("running", &[], "is started")?;
+        bench.adopt(&bench.disk.path().join("arbiter0"), &["--check"])?.ok()?;
+
+        // The bricks themselves show the same.
+        shell(r#"rm -r "$1/lib/glusterd""#, &[&bench.dir])?.ok()?;
+        for (brick, problem) in [("spread0", "distributed"), ("coded0", "dispersed"), ("arbiter2", "arbiter")] {
+            refuse(brick, &["--force"], problem)?;
+        }
+        refuse("arbiter0", &[], "is not in /var/lib/glusterd")
+    });
+}
+
+#[test]
+fn soak_the_adoption_of_a_glusterfs_brick_resumes_after_a_power_loss_before_any_call() {
+    long_case(&[NEEDS, GLUSTERFS].concat(), None, Duration::from_secs(1800), |case| {
+        let mut bench = Bench::new(case, Kind::Xfs, 1)?;
+        let before = replicated(&bench, 1)?;
+        // GlusterFS has made 256 empty directories, whose removal would add as many equal steps.
+        shell(r#"find "$1/g1/.glusterfs" -type d -empty -delete"#, &[&bench.disk.path()])?.ok()?;
+        ensure!(census(&bench.disk.path().join("g1"))?.contains("trusted.gfid"));
+        let losses = power_loss::before_calls(&mut bench, power_loss::all_calls(), |bench| {
+            shell(r#"cp -a "$1/g1" "$1/copy""#, &[&bench.disk.path()])?.ok()?;
+            Ok((bench.disk.path().join("copy"), before.clone()))
+        })?;
+        say(&format!("{losses} power losses"));
+        ensure!(losses > 100, "only {losses} calls were found");
+        Ok(())
+    });
+}
