@@ -102,6 +102,7 @@ fn describe(args: &Adopt, report: &AdoptionReport) -> String {
             "Volume '{0}' is created from {1} ({tree}). Start it with 'brickctl volume start {0}'.\n",
             args.name, args.brick
         ),
+        AdoptionPhase::Refused if report.names_count == 0 => format!("{} cannot be adopted:\n", args.brick),
         AdoptionPhase::Refused => format!("{} ({tree}) cannot be adopted:\n", args.brick),
         _ => format!("{} ({tree}) can be adopted.\n", args.brick),
     };

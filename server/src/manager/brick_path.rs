@@ -2,6 +2,7 @@
 //! directory can be made or is empty, whose it is, and that no other brick is in or around it. Nothing
 //! here changes anything.
 
+use crate::brick::store::adopt::is_glusterfs_brick;
 use crate::brick::store::format::{DOT_DIR, read_identity};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{check_apart, is_normal_path};
@@ -77,6 +78,14 @@ pub fn check_brick_but(
     let checked = locate_brick(brick, state, but)?;
     if checked.existing.is_some() {
         check_contents(&checked.brick, state)?;
+    }
+    if let Some(other) = checked.resolved.ancestors().find(|dir| !force && but.is_none() && is_glusterfs_brick(dir)) {
+        bail!(
+            "brick {} is in {}, a brick of GlusterFS, whose clients could change it: use another directory, or --force if \
+             that volume is gone",
+            checked.brick,
+            other.display()
+        );
     }
     if !force && checked.device == fs::metadata("/").context("cannot stat /")?.dev() {
         bail!(
@@ -205,7 +214,9 @@ fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result<()>
     if let Some(entry) = entries.next() {
         let name = entry.with_context(|| format!("brick {brick}: cannot list it"))?.file_name();
         let name = shorten(&name.to_string_lossy());
-        bail!("brick {brick} is not empty (it holds '{name}'): use an empty directory, such as a new subdirectory");
+        bail!(
+            "brick {brick} is not empty (it holds '{name}'): use an empty directory, such as a new subdirectory, or keep its files with 'brickctl volume adopt'"
+        );
     }
     Ok(())
 }

@@ -156,7 +156,7 @@ pub enum Refusal {
     #[error("'{0}' is not a valid node name: give 1 to 253 letters, digits, '.', '_' or '-'")]
     BadNodeName(String),
     /// A node name that is taken.
-    #[error("another node is called '{0}' already")]
+    #[error("another node is called '{0}' already: give this one another node_name in brickd.toml")]
     NodeNameUsed(String),
     /// Renaming an unknown node.
     #[error("there is no node {0} in this cluster")]
@@ -240,7 +240,9 @@ pub enum Refusal {
     #[error("this cluster has {NODES_MAX} nodes, which is the limit")]
     TooManyNodes,
     /// A node that is a member already.
-    #[error("node {0} is a member of this cluster already: remove it first with 'brickctl peer remove'")]
+    #[error(
+        "node {0} is a member of this cluster already: if this machine is a clone, empty its state directory; otherwise remove it first with 'brickctl peer remove'"
+    )]
     NodeExists(NodeId),
     /// Removing the only node.
     #[error("node '{0}' is the last one of this cluster and cannot be removed")]

@@ -7,6 +7,7 @@ use anyhow::ensure;
 use brickfs_tests::case::{case, long_case, say};
 use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::needs::Need;
+use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::{run, shell};
 use std::process::Command;
 use std::time::Duration;
@@ -45,6 +46,8 @@ fn a_glusterfs_brick_is_equal_after_power_losses_adoption_replication_and_a_reba
         // GlusterFS shows the time in its attribute, whatever a heal has left on the brick.
         shell(r#"touch "$1/odd/data""#, &[&brick])?.ok()?;
         must_refuse(&bench, &brick.join("odd"), &[], &["inside a GlusterFS brick", "hard links outside"])?;
+        let inside = bench.volume(&["create", &brick_on(1, &brick.join("new"))])?.refused(1)?;
+        ensure!(inside.contains("a brick of GlusterFS"), "{inside}");
         power_loss::in_each_phase(&mut bench, &brick)?;
         bench.adopt(&brick, &[])?.ok()?;
         bench.must_serve_and_grow(&before)
@@ -59,7 +62,11 @@ fn soak_glusterfs_refuses_an_adopted_brick_and_continues_with_its_other_replica(
         ensure!(bench.adopt(&brick, &[])?.ok()?.contains("a GlusterFS brick"));
         let way_back = r#"if g volume start old force; then exit 1; fi
             g volume remove-brick old replica 1 "$at/g1" force; start old; on_mount old "$here/census.sh""#;
-        must_equal(&before, &glusterfs(&bench, way_back)?)?;
+        // Without a second replica, GlusterFS no longer hides the state of its heals.
+        let is_data =
+            |line: &&str| !(line.starts_with(". ") || line.contains(".glusterfs-") || line.contains("trusted.afr."));
+        let data = |census: &str| census.lines().filter(is_data).collect::<Vec<_>>().join("\n");
+        must_equal(&data(&before), &data(&glusterfs(&bench, way_back)?))?;
         bench.volume(&["start"])?.ok()?;
         bench.must_serve(&before)
     });

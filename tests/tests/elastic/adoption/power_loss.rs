@@ -87,8 +87,8 @@ pub fn in_each_phase(bench: &mut Bench, tree: &Path) -> anyhow::Result<()> {
         ("lsetxattr", 2, None), // after the mark
         ("mkdirat", 5, None),   // while .brickfs is created
         ("syncfs", 1, None),    // before the conversion
-        ("linkat", 30, None),   // between a file's record and its handle
         ("renameat", 2, None),  // between two special files
+        ("linkat", 30, None),   // between a file's record and its handle
     ];
     points.extend(own_dir.exists().then_some(("unlinkat", 3, Some(own_dir.as_path()))));
     points.extend([("syncfs", 2, None), ("syncfs", 3, None)]); // before and after `format`

@@ -4,7 +4,7 @@ use super::bench::{Bench, NEEDS, census, must_equal};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::loop_fs::Kind;
-use brickfs_tests::run::shell;
+use brickfs_tests::run::{program, shell};
 use std::fs::File;
 use std::path::Path;
 
@@ -53,6 +53,9 @@ fn a_refusal_lists_every_obstacle_and_changes_nothing() {
         let said = bench.adopt(&tree, &["--check", "--force"])?.stdout;
         ensure!(said.contains("--force has accepted this. The NFS server exports it (1 in all): /"), "{said}");
         drop(open);
+        let in_cwd = r#"cd "$1/odd/empty" && "$2" --socket "$3" volume adopt data "node-1:$PWD" --check"#;
+        let said = shell(in_cwd, &[&tree, &program("brickctl")?, &bench.nodes.socket(1)])?.stdout;
+        ensure!(said.contains("work in it"), "{said}");
         let former = bench.disk.path().join("former-glusterfs");
         shell(r#"mkdir "$1" && echo part >"$1/file" && setfattr -n trusted.ec.size -v 1 "$1/file""#, &[&former])?
             .ok()?;

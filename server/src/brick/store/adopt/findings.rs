@@ -99,7 +99,9 @@ impl Problem {
             Problem::RootFileSystem => {
                 "It is on the root file system, which a full volume would fill: move it to a disk of its own"
             }
-            Problem::InUse => "Programs have files open in it, and their later writes would count as damage: stop them",
+            Problem::InUse => {
+                "Programs have files open in it or work in it, and their later writes would count as damage: stop them"
+            }
             Problem::Exported => "The NFS server exports it: remove these exports, and run 'exportfs -r'",
             Problem::GlusterStarted => {
                 "Its GlusterFS volume is started, so other replicas can have newer data: run 'gluster volume stop'"

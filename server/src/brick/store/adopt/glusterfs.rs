@@ -56,8 +56,7 @@ pub fn check_volume(
     if id.is_none() && !path.join(OWN_DIR).is_dir() {
         return Ok(None);
     }
-    findings
-        .note("only the other replicas know whether this one is stale, so keep them until you have verified the data");
+    findings.note("only other replicas know whether this brick is stale, and they are the only way back to GlusterFS");
     let Some((dir, info)) = id.and_then(find_volume) else {
         findings.add(Problem::GlusterUnknown);
         return Ok(Some(Volume { id, has_mdata: true, may_have_arbiters: true, has_one_set: false }));

@@ -30,6 +30,7 @@ pub use progress::Progress;
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+pub use site::is_glusterfs_brick;
 use std::path::{Path, PathBuf};
 use tree::Object;
 

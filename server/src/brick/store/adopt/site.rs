@@ -37,16 +37,19 @@ pub fn check(path: &Path, root: &File, findings: &mut Findings) -> anyhow::Resul
     if fs_type == libc::BTRFS_SUPER_MAGIC && !btrfs::is_subvolume(path) {
         findings.note("the directory is not a btrfs subvolume, so each snapshot will clone every file");
     }
-    for ancestor in path.ancestors().skip(1).filter(|ancestor| is_taken(ancestor)) {
+    for ancestor in path.ancestors().skip(1).filter(|ancestor| is_glusterfs_brick(ancestor) || is_marked(ancestor)) {
         findings.add_case(Problem::InsideBrick, || one_line(ancestor.as_os_str().as_bytes()));
     }
     Ok(true)
 }
 
-/// Whether a directory is a brick of GlusterFS, or its adoption has begun.
-fn is_taken(path: &Path) -> bool {
-    let Ok(dir) = File::open_with(path, OFlags::DIRECTORY) else { return false };
-    Object::root(&dir).is_ok_and(|dir| {
-        matches!(dir.xattr(MARK_XATTR), Ok(Some(_))) || matches!(glusterfs::volume_id(&dir), Ok(Some(_)))
-    })
+/// Whether a directory is the root of a GlusterFS brick.
+pub fn is_glusterfs_brick(path: &Path) -> bool {
+    let dir = File::open_with(path, OFlags::DIRECTORY);
+    dir.is_ok_and(|dir| matches!(Object::root(&dir).and_then(|dir| glusterfs::volume_id(&dir)), Ok(Some(_))))
+}
+
+/// Whether the adoption of a directory has begun.
+fn is_marked(path: &Path) -> bool {
+    fs::lgetxattr(path, MARK_XATTR, &mut []).is_ok()
 }

@@ -15,7 +15,8 @@ pub fn check(dir: &Path, findings: &mut Findings) {
     for process in entries_of(Path::new("/proc")) {
         let Some(pid) = process.file_name().and_then(|name| name.to_str()?.parse::<u32>().ok()) else { continue };
         let is_inside = |link: PathBuf| fs::read_link(link).is_ok_and(|target| target.starts_with(dir));
-        if entries_of(&process.join("fd")).chain(entries_of(&process.join("map_files"))).any(is_inside) {
+        let files = entries_of(&process.join("fd")).chain(entries_of(&process.join("map_files")));
+        if files.chain([process.join("cwd")]).any(is_inside) {
             let name = one_line(fs::read(process.join("comm")).unwrap_or_default().trim_ascii());
             let problem = if name.starts_with("glusterfs") { Problem::GlusterRuns } else { Problem::InUse };
             findings.add_case(problem, || format!("{name} (process {pid})"));
