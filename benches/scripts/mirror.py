@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Measure the time and memory of a mirror's first cycle, and of cycles with a few changes.
 
-Run as root from the project's root after `make release`. It starts one brickd with two volumes of one brick below
---work, which must be on XFS or btrfs. 100,000 files of 4 KiB need about 2 GB.
+Run as root from the project's root after `make release`. It starts one brickd with volumes of one brick below
+--work, which must be on XFS or btrfs. The source is an adopted tree. 100,000 files of 4 KiB need about 2 GB.
 """
 
 import argparse
@@ -10,16 +10,15 @@ import json
 import os
 import random
 import subprocess
-from pathlib import Path
+import time
 
+from adoption import adopt_new_tree, path_of
 from harness import plain_path, sh
 from scrub import Volume, new_volume
 
-FILES_PER_DIRECTORY = 1000
-
 
 def cycle(volume: Volume, label: str) -> None:
-    command = f"{volume.admin} -o json mirror run v localhost:/copy --state-dir {volume.brick.parent}/mirror"
+    command = f"{volume.admin} -o json mirror run source localhost:/copy --state-dir {volume.brick.parent}/mirror"
     with subprocess.Popen(command.split(), stdout=subprocess.PIPE) as mirror:
         _, status, usage = os.wait4(mirror.pid, 0)
         if status != 0 or mirror.stdout is None:
@@ -41,19 +40,20 @@ def main() -> None:
     args = parser.parse_args()
     with new_volume(args.bin, args.work) as volume:
         sh(f"{volume.admin} volume create copy --force n:{volume.brick}-copy && {volume.admin} volume start copy")
-
-        def path_of(number: int) -> Path:
-            return volume.mount / str(number // FILES_PER_DIRECTORY) / str(number)
-
-        for number in range(args.files):
-            if number % FILES_PER_DIRECTORY == 0:
-                path_of(number).parent.mkdir()
-            path_of(number).write_bytes(os.urandom(args.bytes))
-        cycle(volume, "first")
-        for _ in range(args.rounds):
-            for number in random.sample(range(args.files), args.changes):
-                path_of(number).write_bytes(os.urandom(max(args.bytes, 1)))
-            cycle(volume, "later")
+        adopt_new_tree(volume, "source", args.files, args.bytes)
+        sh(f"{volume.admin} volume start source && {volume.admin} volume set source scrub-throttle aggressive")
+        while "building" in sh(f"{volume.admin} volume scrub source status").stdout:
+            time.sleep(1)
+        mount = volume.mount.with_name("source-mount")
+        sh(f"mkdir {mount} && {args.bin}/brickfs localhost:/source {mount} -o socket={mount.parent}/socket")
+        try:
+            cycle(volume, "first")
+            for _ in range(args.rounds):
+                for number in random.sample(range(args.files), args.changes):
+                    path_of(mount, number).write_bytes(os.urandom(max(args.bytes, 1)))
+                cycle(volume, "later")
+        finally:
+            sh(f"umount {mount}")
 
 
 if __name__ == "__main__":
