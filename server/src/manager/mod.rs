@@ -356,6 +356,7 @@ impl Manager {
     }
 
     /// How things are, as the answer to a call; for a change, after it.
+    #[allow(clippy::too_many_lines)] // one short arm for each call
     fn answer(&self, call: AdminCall, caller: &str) -> anyhow::Result<AdminResult> {
         let (node, made_by) = (self.node.clone(), caller.to_owned());
         let resize_status =

@@ -71,6 +71,7 @@ impl Admin for AdminService {
 }
 
 /// A change as the audit log says it, without secrets; `None` for what changes nothing.
+#[allow(clippy::too_many_lines)] // one short arm for each call
 fn describe(call: &AdminCall) -> Option<String> {
     Some(match call {
         AdminCall::VolumeCreate { name, bricks, .. } => format!("volume create {name} ({} bricks)", bricks.len()),

@@ -51,6 +51,7 @@ impl Problem {
         self >= Problem::FIRST_FORCEABLE
     }
 
+    #[allow(clippy::too_many_lines)] // one message for each problem
     fn text(self) -> &'static str {
         match self {
             Problem::NotLocal => "It is not on a local file system with extended attributes: use XFS, btrfs or ext4",
