@@ -1,11 +1,15 @@
-//! Disks that are full or nearly full: `min-free-disk`, and moves whose destination has no room.
+//! Disks that are full or nearly full: `min-free-disk`, moves whose destination has no room, and truncations.
 
 use crate::pool::{PATIENCE, Pool, make_files, with};
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::needs::{LOOP_MOUNT, MOUNT};
+use brickfs_tests::nodes::VOLUME;
+use brickfs_tests::scrub::Scrub;
+use brickfs_tests::site::errno;
 use brickfs_tests::tree::{Detail, Tree};
 use std::fs;
 use std::os::unix::fs::FileExt as _;
@@ -130,5 +134,40 @@ fn a_write_that_only_close_can_report_is_logged() {
         drop(file);
         ensure!(mount.log().contains("written data is lost"), "{}", mount.log());
         mount.unmount()
+    });
+}
+
+/// XFS has to copy a shared block before it can clear the part behind the new end of the file.
+#[test]
+fn a_truncation_inside_a_block_of_a_snapshot_needs_the_ballast_of_a_full_xfs() {
+    case(LOOP_MOUNT, |case| {
+        let dir = case.in_memory()?;
+        let disk = LoopFs::make(&dir, "disk-0", Kind::Xfs, 320)?;
+        let pool = Pool::start_in(dir, 1, 1, (1, 1))?;
+        let (mount, scrub) = (pool.mount("m")?, Scrub::new(pool.nodes.socket(1), VOLUME));
+        let (path, content) = (mount.path().join("file"), vec![1; 16 << 12]);
+        let truncate = |size: usize| fs::File::options().write(true).open(&path)?.set_len(size as u64);
+        fs::write(&path, &content).at(&path)?;
+        scrub.wait_covered()?;
+        pool.snapshot("create", &["s"])?.ok()?;
+        let mut size = content.len();
+        let mut shorten_on_full_disk = || -> anyhow::Result<_> {
+            disk.fill()?;
+            let error = errno(truncate(size - 5_000));
+            size -= if error.is_none() { 5_000 } else { 0 };
+            ensure!(fs::read(&path).at(&path)? == content[..size], "the file is wrong after {error:?}");
+            Ok(error)
+        };
+        ensure!(shorten_on_full_disk()?.is_none(), "the ballast has not paid for the copy");
+        // The other program takes the ballast, and any blocks that XFS has given back meanwhile.
+        let error = (0..8).find_map(|_| shorten_on_full_disk().transpose()).transpose()?;
+        ensure!(error == Some(libc::ENOSPC), "{error:?}");
+        truncate(2 << 12).at(&path)?;
+        fs::remove_file(disk.fill()?)?;
+        disk.sync()?;
+        truncate(5_000).at(&path)?;
+        ensure!(fs::read(&path).at(&path)? == content[..5_000]);
+        pool.wait_healthy()?;
+        scrub.must_find_nothing().and(mount.unmount())
     });
 }

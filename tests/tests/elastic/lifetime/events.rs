@@ -7,19 +7,21 @@ use super::volume::{Disk, KINDS, Volume};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::say;
 use brickfs_tests::eventually::eventually_ok;
-use brickfs_tests::loop_fs::LoopFs;
+use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::run::shell;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 use std::rc::Rc;
 
 const MORTAL_NODES: [usize; 2] = [2, 3];
 /// The events that end the mounts come once in so many rounds, so that a leak shows in those too.
 const REMOUNT_ROUNDS: u64 = 6;
 const BLOCK_BYTES: usize = 4_096;
+const XFS_BALLAST_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Event {
@@ -145,13 +147,25 @@ fn replace_dead_disk(volume: &mut Volume, load: &Load<'_>, rng: &mut StdRng) -> 
     }
 }
 
+/// Takes every block, except those of a ballast that an XFS brick has released: it has no second one.
+fn fill_up_to_ballast(disk: &Disk) -> anyhow::Result<PathBuf> {
+    let filler = disk.fs.fill()?;
+    if matches!(disk.fs.kind(), Kind::Xfs) && fs::metadata(disk.path().join(".brickfs/ballast"))?.len() == 0 {
+        let file = File::options().write(true).open(&filler)?;
+        let size = file.metadata()?.len() - XFS_BALLAST_BYTES;
+        file.set_len(size - size % BLOCK_BYTES as u64)?;
+    }
+    Ok(filler)
+}
+
 /// Another program takes every block. Deleting, truncating and reading a snapshot still have to work.
 fn fill_disk(volume: &Volume, load: &Load<'_>, rng: &mut StdRng) -> anyhow::Result<()> {
     let disk = choose_disk(volume, rng, |_| true)?;
     load.expect_full_disk()?;
     // Snapshots that expire give space back.
     let filler = eventually_ok("the status reports a full brick", PATIENCE, || {
-        let (filler, status) = (disk.fs.fill()?, volume.run("volume status", &[])?);
+        let filler = load.while_paused(|| fill_up_to_ballast(&disk))?;
+        let status = volume.run("volume status", &[])?;
         ensure!(status.contains("not healthy") && status.contains(": full, "), "{status}");
         Ok(filler)
     })?;

@@ -16,6 +16,7 @@ use rand::{Rng as _, SeedableRng as _};
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::sync::RwLock;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::Duration;
@@ -47,6 +48,8 @@ pub struct Load<'a> {
     is_over: AtomicBool,
     may_lack_space: AtomicBool,
     has_lost_power: AtomicBool,
+    /// Each program holds this for reading during a step.
+    running: RwLock<()>,
 }
 
 impl Load<'_> {
@@ -70,6 +73,12 @@ impl Load<'_> {
         self.must_advance(2)
     }
 
+    /// Runs `work` while every program is between two steps.
+    pub fn while_paused<T>(&self, work: impl FnOnce() -> T) -> T {
+        let _paused = self.running.write();
+        work()
+    }
+
     /// Kills the mounts. The step that each program is in may or may not have happened.
     pub fn lose_power(&self) -> anyhow::Result<()> {
         self.has_lost_power.store(true, SeqCst);
@@ -79,10 +88,12 @@ impl Load<'_> {
 
     fn repeat(&self, program: usize, mut step: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<()> {
         while !self.is_over.load(SeqCst) {
+            let running = self.running.read();
             match step() {
                 Err(_) if self.has_lost_power.load(SeqCst) => break,
                 result => result.inspect_err(|_| self.is_over.store(true, SeqCst))?,
             }
+            drop(running);
             self.steps[program].fetch_add(1, SeqCst);
             thread::sleep(PACE);
         }
@@ -198,8 +209,8 @@ impl Programs {
 
     pub fn work_during(&mut self, operator: impl FnOnce(&Load<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let Programs { mounts, dir, rng, trees: [first, second], transactions, done, .. } = self;
-        let (steps, is_over, may_lack_space, has_lost_power) = Default::default();
-        let load = Load { mounts, steps, is_over, may_lack_space, has_lost_power };
+        let (steps, is_over, may_lack_space, has_lost_power, running) = Default::default();
+        let load = Load { mounts, steps, is_over, may_lack_space, has_lost_power, running };
         let (first_rng, second_rng) = (StdRng::from_rng(rng), StdRng::from_rng(rng));
         thread::scope(|scope| {
             let threads = [
