@@ -70,25 +70,23 @@ def workload(directory: Path, source: Path, remount: str) -> Times:
     return times
 
 
-def measure(lab: Lab, system: str, source: Path, options: str | None) -> Times:
+def measure(lab: Lab, system: str, source: Path) -> Times:
     if system == LOCAL:
         with tempfile.TemporaryDirectory(dir=lab.work.parent) as directory:
             return workload(Path(directory), source, remount="true")
     with network(lab):
         mount = SYSTEMS[system](lab)
-        if system == "brickfs" and options:
-            mount += f",{shlex.quote(options)}"
         eventually(mount)
         return workload(MOUNT, source, remount=f"umount {MOUNT} && {{ {mount}; }}")
 
 
 def summarise(systems: list[str], rounds: list[dict[str, Times]]) -> dict[str, Times]:
     """Print and return each case's medians, with the speed of BrickFS as a multiple of that of GlusterFS."""
-    print(f"{'case':20s}{''.join(f'{s:>12s}' for s in systems)}{'x gluster':>12s}")
+    print(f"{'case':20s}{''.join(f'{s:>18s}' for s in systems)}{'x gluster':>12s}")
     rows = {}
     for case in rounds[0][systems[0]]:
         row = rows[case] = {s: statistics.median(times[s][case] for times in rounds) for s in systems}
-        line = f"{case:20s}{''.join(f'{row[s]:12.0f}' for s in systems)}"
+        line = f"{case:20s}{''.join(f'{row[s]:18.0f}' for s in systems)}"
         if "gluster" in row and "brickfs" in row:
             row["ratio"] = row["gluster"] / row["brickfs"]
             line += f"{row['ratio']:12.2f}"
@@ -99,7 +97,6 @@ def summarise(systems: list[str], rounds: list[dict[str, Times]]) -> dict[str, T
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     add_lab_arguments(parser, known=[LOCAL, *SYSTEMS], systems="local,gluster,brickfs")
-    parser.add_argument("--options", help="further mount options for BrickFS, such as loose")
     add_run_arguments(parser, rounds=1, work="/dev/shm/brickfs-applications")
     args = parser.parse_args()
     for program, package in [("ip", "iproute2"), ("git", "git"), ("rsync", "rsync")]:
@@ -109,7 +106,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         source = Path(directory)
         files = make_source(source)
-        rounds = [{s: measure(lab, s, source, args.options) for s in args.systems} for _ in range(args.rounds)]
+        rounds = [{s: measure(lab, s, source) for s in args.systems} for _ in range(args.rounds)]
     print(f"{files} files, {lab}, milliseconds, medians of {args.rounds}")
     rows = summarise(args.systems, rounds)
     if args.json:

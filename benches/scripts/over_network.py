@@ -213,6 +213,15 @@ def brickfs(lab: Lab) -> str:
     return f"{on(lab.client)} {lab.programs}/brickfs {ip(1)}:/bench {MOUNT} -o bundle={work}/bundle,poll={lab.poll}"
 
 
+def brickfs_loose(lab: Lab) -> str:
+    """BrickFS with a one-second cache like that of GlusterFS."""
+    return f"{brickfs(lab)},loose"
+
+
+def brickfs_writeback(lab: Lab) -> str:
+    return f"{brickfs_loose(lab)},writeback"
+
+
 def brickfs_raw(lab: Lab) -> str:
     """BrickFS without checksums, to measure their cost."""
     mount = brickfs(lab)
@@ -228,7 +237,8 @@ def brickfs_quota(lab: Lab) -> str:
 
 
 SYSTEMS: dict[str, Callable[[Lab], str]] = {
-    start.__name__: start for start in (gluster, moosefs, seaweedfs, brickfs, brickfs_raw, brickfs_quota)
+    start.__name__: start
+    for start in (gluster, moosefs, seaweedfs, brickfs, brickfs_loose, brickfs_writeback, brickfs_raw, brickfs_quota)
 }
 
 
@@ -243,11 +253,11 @@ def measure(lab: Lab, system: str, args: argparse.Namespace) -> Rates:
 
 def summarise(systems: list[str], rounds: list[dict[str, Rates]]) -> dict[str, Rates]:
     """Print and return each case's medians, with BrickFS as a multiple of GlusterFS and of the best other system."""
-    print(f"{'case':20s}{''.join(f'{s:>12s}' for s in systems)}{'x gluster':>12s}{'x best peer':>12s}")
+    print(f"{'case':20s}{''.join(f'{s:>18s}' for s in systems)}{'x gluster':>12s}{'x best peer':>12s}")
     rows = {}
     for case in rounds[0][systems[0]]:
         row = rows[case] = {s: statistics.median(rates[s].get(case, 0) for rates in rounds) for s in systems}
-        line = f"{case:20s}{''.join(f'{row[s]:12.0f}' for s in systems)}"
+        line = f"{case:20s}{''.join(f'{row[s]:18.0f}' for s in systems)}"
         if row.get("gluster") and "brickfs" in row:
             row["ratio"] = row["brickfs"] / row["gluster"]
             row["ratio_to_best"] = row["brickfs"] / max(row[s] for s in systems if not s.startswith("brickfs"))
