@@ -15,6 +15,9 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
+/// Each status counts as one of the client's 32 mounts on the target, until its lease ends after 15 s.
+const STATUS_PAUSE: Duration = Duration::from_secs(1);
+
 fn start(case: &Case) -> anyhow::Result<Sites> {
     let shape = Shape { nodes: 1, kind: Kind::Btrfs, sets: 2, replica: 1, stripe: 1 };
     Sites::start(case, &shape, &shape, Duration::ZERO)
@@ -93,7 +96,8 @@ fn a_repeating_mirror_keeps_so_many_snapshots_and_its_status_shows_when_it_has_s
         })?;
         Process::open(mirror.id())?.signal(Signal::TERM)?;
         mirror.wait()?;
-        let overdue = eventually_ok("the copy is overdue", WITHIN, || status(&sites, "", 3))?;
+        let look = || status(&sites, "", 3).inspect_err(|_| std::thread::sleep(STATUS_PAUSE));
+        let overdue = eventually_ok("the copy is overdue", WITHIN, look)?;
         ensure!(overdue["interval_s"] == 1 && overdue["problems"][0].to_string().contains("overdue"), "{overdue}");
         let last = sites.cycle("run --keep 2")?;
         ensure!(status(&sites, " --max-age 1h", 0)?["interval_s"] == 1, "a single cycle has ended the alert");
