@@ -4,6 +4,7 @@ mod bench;
 mod glusterfs;
 mod power_loss;
 mod refusals;
+mod replaced_disk;
 
 use anyhow::ensure;
 use bench::{Bench, NEEDS, census};
