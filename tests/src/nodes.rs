@@ -351,7 +351,8 @@ impl Nodes {
     pub fn pause(&self, number: usize) -> anyhow::Result<()> {
         let process = self.process(number)?;
         process.signal(Signal::STOP)?;
-        crate::eventually::eventually("the process stands still", STOP_TIMEOUT, || state_of(process.pid()) == Some('T'))
+        ensure!(state_of(process.pid()).is_some(), "node-{number} ended by itself: {}", self.last_lines(number));
+        Ok(())
     }
 
     /// SIGCONT.

@@ -1,5 +1,6 @@
 //! Processes, known by descriptor and never by a reused number.
 
+use crate::eventually::eventually_ok;
 use anyhow::{Context as _, ensure};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -8,6 +9,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::{Duration, Instant};
+
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A process that is there.
 pub struct Process {
@@ -28,12 +31,24 @@ impl Process {
         self.pid
     }
 
-    /// Sends a signal; one that is gone already does not mind.
+    /// Sends a signal; one that is gone already does not mind. After SIGSTOP, waits until no thread can run.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         match pidfd_send_signal(&self.pidfd, signal) {
+            Ok(()) if signal == Signal::STOP => self.wait_until_stopped(),
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
             Err(error) => Err(error).with_context(|| format!("signal to process {}", self.pid)),
         }
+    }
+
+    /// One thread receives SIGSTOP and stops the others. Until it gets a CPU, they go on serving requests.
+    fn wait_until_stopped(&self) -> anyhow::Result<()> {
+        eventually_ok(&format!("process {} has stopped", self.pid), SIGNAL_TIMEOUT, || {
+            let states = thread_states(self.pid);
+            // A thread that waits for a frozen disk stays in D, and stops before it returns from the kernel.
+            let has_stopped = states.contains(['T', 't']) && !states.contains(['R', 'S']);
+            ensure!(has_stopped || states.is_empty(), "its threads have the states {states}");
+            Ok(())
+        })
     }
 
     /// Whether it ends within `timeout`. Nobody needs to have collected its exit status.
@@ -64,6 +79,12 @@ pub fn state_of(pid: u32) -> Option<char> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let state = status.lines().find_map(|line| line.strip_prefix("State:"))?.trim().chars().next()?;
     (!matches!(state, 'Z' | 'X')).then_some(state)
+}
+
+/// The state letter of each live thread of a process.
+fn thread_states(pid: u32) -> String {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads.filter_map(|thread| state_of(thread.file_name().to_str()?.parse().ok()?)).collect()
 }
 
 /// The kernel function in which a process sleeps, such as `request_wait_answer`.
@@ -109,4 +130,45 @@ fn is_process_of(pid: u32, program: &str, directory: &Path) -> bool {
     let is_program =
         args.next().is_some_and(|path| path.rsplit(|byte| *byte == b'/').next() == Some(program.as_bytes()));
     is_program && args.any(|arg| Path::new(std::ffi::OsStr::from_bytes(arg)).starts_with(directory))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{ErrorKind, Read as _, Write as _};
+    use std::os::unix::net::UnixStream;
+    use std::process::Command;
+
+    /// Echoes its standard input from a second thread. The main thread, which receives signals, is slow to get a CPU.
+    const ECHO: &str = "
+import os, threading
+def echo():
+    while byte := os.read(0, 1):
+        os.write(0, byte)
+    os._exit(0)
+threading.Thread(target=echo).start()
+os.nice(19)
+threading.Event().wait()
+";
+
+    #[test]
+    fn no_thread_runs_once_sigstop_has_been_sent() -> anyhow::Result<()> {
+        let (mut ours, theirs) = UnixStream::pair()?;
+        let mut child = Command::new("python3").args(["-c", ECHO]).stdin(OwnedFd::from(theirs)).spawn()?;
+        let process = Process::open(child.id())?;
+        ours.write_all(b"x").and_then(|()| ours.read_exact(&mut [0]))?;
+        let checked = (0..200).try_for_each(|round| {
+            process.signal(Signal::STOP)?;
+            ours.write_all(b"x")?;
+            let states = thread_states(process.pid());
+            ours.set_nonblocking(true)?;
+            let is_silent = ours.read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+            ensure!(is_silent && !states.contains(['R', 'S']), "round {round}: states {states}, silent: {is_silent}");
+            ours.set_nonblocking(false)?;
+            process.signal(Signal::CONT)?;
+            Ok(ours.read_exact(&mut [0])?)
+        });
+        child.kill().and_then(|()| child.wait())?;
+        checked
+    }
 }

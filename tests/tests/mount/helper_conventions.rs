@@ -22,6 +22,8 @@ const NEEDS: &[Need] =
     &[Need::Root, Need::Fuse, Need::Program("unshare"), Need::Program("nsenter"), Need::Program("fusermount3")];
 const SOON: Duration = Duration::from_secs(20);
 const UNMOUNT_ALL: &str = "umount -a -c -l -t fuse.brickfs";
+/// Defines `pause PID`. `kill` alone returns while the threads of the process still run.
+const PAUSE: &str = "pause() { kill -STOP $1 && until grep -q '^State:.T' /proc/$1/status; do sleep 0.01; done; }";
 
 /// A mount namespace in which the helpers are installed, everybody may open /dev/fuse, and /dev/log is `DIR/syslog`.
 struct Sandbox {
@@ -77,7 +79,7 @@ impl Sandbox {
     fn shell(&self, line: &str) -> anyhow::Result<Ran> {
         let mut nsenter = Command::new("nsenter");
         nsenter.args(["--mount", "--target", &self.keeper.id().to_string(), "timeout", "20", "sh", "-c"]);
-        run(nsenter.arg(format!("cd \"$0\" && {line}")).arg(&self.dir))
+        run(nsenter.arg(format!("{PAUSE}; cd \"$0\" && {line}")).arg(&self.dir))
     }
 
     /// The lines of the mount table for the mount point.
@@ -126,7 +128,7 @@ fn a_plain_umount_reports_a_queued_change_that_has_failed() {
         let line = format!(
             "mkdir -p /run/mount && mount -t tmpfs tmpfs /run/mount || exit
              mount -T fstab -o writeback $PWD/point && mkdir point/new || exit
-             (cd point/new; kill -STOP {brickd}; mkdir sub; mkdir {brick}/new/sub; kill -CONT {brickd})
+             (cd point/new; pause {brickd}; mkdir sub; mkdir {brick}/new/sub; kill -CONT {brickd})
              umount $PWD/point; echo $?; cat /run/mount/utab"
         );
         let output = sandbox.shell(&line)?.ok()?;
@@ -144,7 +146,7 @@ fn umount_waits_for_queued_changes_and_for_nothing_else() {
         // -c is how systemd calls it.
         let queued = format!(
             "mount -T fstab -o writeback $PWD/point && mkdir point/new || exit
-             (cd point/new; kill -STOP {brickd}; mkdir sub; echo text >sub/file)
+             (cd point/new; pause {brickd}; mkdir sub; echo text >sub/file)
              (sleep 1; kill -CONT {brickd}) & umount -c $PWD/point && cat {brick}/new/sub/file"
         );
         let ordinary = format!(

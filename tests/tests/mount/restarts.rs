@@ -309,7 +309,6 @@ fn a_refused_lookup_keeps_the_mounts_inside_the_volume() {
         let refreshed = Instant::now();
         fs::read_dir(mount.path()).and_then(|_| mount.path().metadata())?;
         worker.signal(Signal::STOP)?;
-        eventually("it has stopped", SOON, || threads_of(&worker).iter().all(|(id, _)| state_of(*id) == Some('T')))?;
         let stat = Command::new("stat").arg(&inner).env("LC_ALL", "C").stderr(Stdio::piped()).spawn()?;
         let asked = eventually("the lookup waits", SOON, || sleeping_in(stat.id()) == "request_wait_answer");
         let is_lookup = refreshed.elapsed() < Duration::from_millis(900);

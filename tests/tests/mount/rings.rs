@@ -56,13 +56,7 @@ fn writes_for_lookups(cluster: &Cluster, mount: &Mount) -> anyhow::Result<u64> {
 /// Runs `work` while all threads of a process are stopped.
 fn while_stopped<T>(process: &Process, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
     process.signal(Signal::STOP)?;
-    let stopped = eventually_ok("the process has stopped", WITHIN, || {
-        for task in fs::read_dir(format!("/proc/{}/task", process.pid()))? {
-            ensure!(fs::read_to_string(task?.path().join("stat"))?.contains(") T "));
-        }
-        Ok(())
-    });
-    let result = stopped.and_then(|()| work());
+    let result = work();
     process.signal(Signal::CONT).and(result)
 }
 

@@ -13,7 +13,7 @@ use brickfs_tests::case::case;
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::kernel_mounts;
 use brickfs_tests::needs::MOUNT;
-use brickfs_tests::process::{Process, state_of, worker_of};
+use brickfs_tests::process::{Process, worker_of};
 use brickfs_tests::run::run;
 use brickfs_tests::site::{WITHIN, errno};
 use prost::Message as _;
@@ -274,11 +274,7 @@ fn a_new_mount_pod_reports_an_earlier_mount_that_hangs() {
         let worker = worker_of(driver.mounter.pid().as_raw_pid().cast_unsigned());
         let worker = Process::open(worker.context("no serving process")?)?;
         worker.signal(Signal::STOP)?;
-        let threads = format!("/proc/{}/task", worker.pid());
-        let is_stopped = |id: &String| id.parse().ok().and_then(state_of) == Some('T');
-        let has_stopped = || names_in(threads.as_ref()).is_ok_and(|ids| ids.iter().all(is_stopped));
-        let ran = eventually("it has stopped", WITHIN, has_stopped)
-            .and_then(|()| run(&mut command(&driver.site.dir, "mount")?));
+        let ran = command(&driver.site.dir, "mount").and_then(|mut command| run(&mut command));
         worker.signal(Signal::CONT)?;
         ensure!(ran?.refused(1)?.contains("umount -f"));
         driver.create("still-mounted", MIB)?;
