@@ -7,6 +7,7 @@
 //! asked for before it began. After a sync that failed nobody knows what is on the disk: every later one
 //! fails too.
 
+use crate::brick::store::sled_db;
 use crate::manager::reserve;
 use anyhow::Context as _;
 use std::collections::BTreeSet;
@@ -18,16 +19,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
-
-/// What sled may hold in memory.
-const CACHE_BYTES: u64 = 8 << 20;
-/// sled's unit of space. Values above a quarter of it become files of their own, which sled removes only
-/// when the segment that names them is reused: with its default of 512 KiB a state of 1 MB left 323 MB
-/// behind after 400 commands. With this one the states that are expected stay in the log (60 MB).
-/// A database keeps the size that it was made with and does not open with another.
-const SEGMENT_BYTES: usize = 8 << 20;
-/// How long to wait for the lock of a database that is being closed.
-const LOCK_PATIENCE: Duration = Duration::from_secs(5);
 
 type Waiter = Box<dyn FnOnce(io::Result<()>) + Send>;
 
@@ -59,9 +50,7 @@ impl ClusterDb {
     /// Opens the database in this directory, or makes it. On return its files are on the disk.
     pub fn open(path: &Path) -> anyhow::Result<ClusterDb> {
         let shown = path.display();
-        let config = sled::Config::new().path(path).cache_capacity(CACHE_BYTES).flush_every_ms(None);
-        let config = config.segment_size(SEGMENT_BYTES);
-        let db = open_when_free(&config).with_context(|| format!("cannot open the cluster store {shown}"))?;
+        let db = sled_db::open(path).with_context(|| format!("cannot open the cluster store {shown}"))?;
         // The process makes files with whatever modes it says; these are nobody else's affair.
         fs::set_permissions(path, Permissions::from_mode(0o700)).with_context(|| format!("cannot close {shown}"))?;
         sync_new_files(path).with_context(|| format!("cannot sync the cluster store {shown}"))?;
@@ -216,20 +205,6 @@ impl Disk {
     }
 }
 
-/// Opens a database, waiting a moment for who had it before: sled lets go of the lock only after its own
-/// threads have ended, and nothing tells when that is.
-fn open_when_free(config: &sled::Config) -> sled::Result<sled::Db> {
-    let give_up = Instant::now() + LOCK_PATIENCE;
-    loop {
-        match config.open() {
-            Err(error) if error.to_string().contains("could not acquire lock") && Instant::now() < give_up => {
-                thread::sleep(Duration::from_millis(20));
-            }
-            result => return result,
-        }
-    }
-}
-
 /// sled syncs neither the files that it makes at first nor their names.
 fn sync_new_files(path: &Path) -> io::Result<()> {
     for entry in fs::read_dir(path)? {
@@ -265,7 +240,7 @@ mod tests {
     fn values_that_sled_keeps_as_files_are_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cluster.sled");
-        let large = vec![7_u8; SEGMENT_BYTES / 2];
+        let large = vec![7_u8; sled_db::SEGMENT_BYTES / 2];
         {
             let db = ClusterDb::open(&path).unwrap();
             db.tree("t").unwrap().insert("large", large.as_slice()).unwrap();

@@ -19,6 +19,7 @@ pub mod notes;
 pub mod posix;
 pub mod renew;
 pub mod requirements;
+pub mod sled_db;
 pub mod usage;
 pub mod walker;
 mod write;

@@ -1,7 +1,6 @@
 //! Reads and removes the sled database in which releases up to 0.3.0 kept the change index.
 
-use crate::brick::store::fs;
-use crate::manager::cluster_db::ClusterDb;
+use crate::brick::store::{fs, sled_db};
 use anyhow::{Context as _, ensure};
 use brickfs_common::replicate::change_index::{Batch, ChangeIndex};
 use brickfs_common::replicate::position::Position;
@@ -27,8 +26,8 @@ fn decode_header(bytes: &[u8]) -> Option<(Position, Position)> {
 
 /// Adds its rows to an index. After an error, the index knows nothing of the time that they cover.
 pub fn read_into(dir: &Path, index: &mut ChangeIndex) -> anyhow::Result<()> {
-    let db = ClusterDb::open(dir)?;
-    let tree = db.tree("changes")?;
+    let db = sled_db::open(dir)?;
+    let tree = db.open_tree("changes")?;
     let Some(header) = tree.get([0])? else { return Ok(()) };
     let (floor, fed_to) = decode_header(&header).context("its header is damaged")?;
     let mut restore = |rows| -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! The stored change index after restarts, damage, rewrites and upgrades.
 
 use super::*;
-use crate::manager::cluster_db::ClusterDb;
+use crate::brick::store::sled_db;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::{Key, TO_END};
 
@@ -92,13 +92,13 @@ fn the_index_of_an_earlier_release_is_converted_once() {
     for last_tag in [4, 99] {
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
         let position = |seq| [0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, seq];
-        let db = ClusterDb::open(&dir.path().join("index")).unwrap();
-        let tree = db.tree("changes").unwrap();
+        let db = sled_db::open(&dir.path().join("index")).unwrap();
+        let tree = db.open_tree("changes").unwrap();
         tree.insert([0], [&[1][..], &position(2), &position(9)].concat()).unwrap();
         for (tag, block, seq) in [(3, 0_u64, 1), (3, 1, 5), (last_tag, 7, 6)] {
             tree.insert([&[tag][..], &F.0, &block.to_be_bytes()].concat(), &position(seq)).unwrap();
         }
-        db.sync_blocking().unwrap();
+        db.flush().unwrap();
         drop((tree, db));
         let keys = [(1 << 16, 2 << 16), (7 << 16, TO_END)].map(|(start, end)| Key::Data { gfid: F, start, end });
         for (_, index) in [open(&dir), open(&dir)] {
