@@ -40,7 +40,7 @@ pub use served::{Served, Unsettled};
 pub use shard::{ANSWER_TIMEOUT, Shard};
 pub use silence::Silence;
 
-use crate::brick::images::Images;
+use crate::brick::images::{self, Images};
 use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::Stop;
 use crate::brick::set::replication::MemberMessage;
@@ -104,6 +104,15 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn images_of(id: NodeId, ways: &Ways, scheduler: Arc<Scheduler>) -> Arc<Images> {
+    let new_lane = Box::new(move |threads| -> images::Lane {
+        let lane = scheduler.lane(threads);
+        Box::new(move |job| lane.spawn(job))
+    });
+    let Ways { ask, volumes, cluster_version, notes, .. } = ways.clone();
+    Images::new(images::Node { id, ask, volumes, cluster_version, new_lane }, &notes)
+}
+
 impl Host {
     /// A host without volumes. Clears the umask.
     pub fn new(
@@ -114,7 +123,7 @@ impl Host {
         scheduler: &Arc<Scheduler>,
     ) -> Arc<Host> {
         rustix::process::umask(rustix::fs::Mode::empty());
-        let images = Images::new(node, &ways, scheduler);
+        let images = images_of(node, &ways, scheduler.clone());
         let context =
             Context { node, ways, images, scheduler: scheduler.clone(), is_voter_lost: AtomicBool::new(false) };
         let (context, nodes, table) = (Arc::new(context), Mutex::default(), Mutex::default());

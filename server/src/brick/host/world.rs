@@ -2,10 +2,10 @@
 
 use crate::brick::images::Images;
 use crate::brick::lifecycle::open::now;
-use crate::brick::lifecycle::ways::{AskNode, AskRestore, Ways};
+use crate::brick::lifecycle::ways::{AskRestore, Ways};
 use crate::brick::records::findings::{self, Finding};
 use crate::brick::set::Stop;
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, World};
+use crate::brick::volume::{AskNode, BoxFuture, PeerCall, PeerReply, World};
 use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;

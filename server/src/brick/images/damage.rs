@@ -1,8 +1,7 @@
 //! The damage in this node's images that has not been repaired yet. It is saved as JSON in `STATE/bricks/damaged-images`,
 //! because a full or failing brick could not store it.
 
-use super::ImageAt;
-use crate::brick::host::lock;
+use super::{ImageAt, lock};
 use crate::brick::store::fs;
 use crate::brick::store::images::{path_of, stubs};
 use brickfs_common::cluster::map::MemberMap;

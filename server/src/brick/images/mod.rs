@@ -13,12 +13,9 @@ pub mod damage;
 pub mod exports;
 pub mod repair;
 
-use crate::brick::host::lock;
-use crate::brick::lifecycle::ways::Ways;
 use crate::brick::set::Stop;
 use crate::brick::store::images::path_of;
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
-use crate::workers::{Lane, Scheduler};
+use crate::brick::volume::{AskNode, BoxFuture, PeerCall, PeerReply};
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
@@ -31,9 +28,9 @@ use exports::Exports;
 use std::collections::HashMap;
 use std::future::ready;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
-use tokio::sync::Semaphore;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::{Semaphore, oneshot};
 
 /// The threads that answer the calls to one brick, and the calls that may wait or run.
 const THREADS: usize = 4;
@@ -86,42 +83,59 @@ impl ImageAt {
     }
 }
 
+/// Queues a blocking job for a limited number of threads.
+pub type Lane = Box<dyn Fn(Box<dyn FnOnce() + Send>) + Send>;
+
+/// What `Images` needs from the node that it runs on.
+pub struct Node {
+    /// The node's ID.
+    pub id: NodeId,
+    /// Calls another node.
+    pub ask: AskNode,
+    /// See `World::volume_state`.
+    pub volumes: Arc<Mutex<HashMap<VolumeId, Arc<VolumeState>>>>,
+    /// See `World::cluster_version`.
+    pub cluster_version: Arc<AtomicU32>,
+    /// Creates a lane with at most this many threads.
+    pub new_lane: Box<dyn Fn(usize) -> Lane + Send + Sync>,
+}
+
+/// These locks guard plain values that no panic can leave half changed.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// See the module.
 pub struct Images {
     /// What reads and scrubs have found.
     pub damage: KnownDamage,
     /// See `Exports`.
     pub exports: Exports,
-    node: NodeId,
-    ways: Ways,
-    scheduler: Arc<Scheduler>,
+    node: Node,
     /// For each brick with calls under way, so that a disk that hangs delays no other.
     lanes: Mutex<HashMap<BrickId, (Lane, Arc<Semaphore>)>>,
 }
 
 impl Images {
-    /// Loads the known damage.
-    pub fn new(node: NodeId, ways: &Ways, scheduler: &Arc<Scheduler>) -> Arc<Images> {
-        let (damage, lanes) = (KnownDamage::load(&ways.notes), Mutex::default());
+    /// Loads the known damage from the node's `notes` directory.
+    pub fn new(node: Node, notes: &Path) -> Arc<Images> {
         Arc::new(Images {
-            damage,
+            damage: KnownDamage::load(notes),
             exports: Exports::default(),
             node,
-            ways: ways.clone(),
-            scheduler: scheduler.clone(),
-            lanes,
+            lanes: Mutex::default(),
         })
     }
 
     fn find_local(&self, is_it: impl Fn(&Snapshot) -> bool, is_on: impl Fn(SetId, BrickId) -> bool) -> Option<ImageAt> {
-        let volumes: Vec<_> = lock(&self.ways.volumes).values().cloned().collect();
+        let volumes: Vec<_> = lock(&self.node.volumes).values().cloned().collect();
         volumes.iter().find_map(|volume| {
             let snapshot = volume.snapshots.all.iter().find(|snapshot| is_it(snapshot))?;
             let has_drained = !volume.map.drained_sets().is_empty();
             let volume = if has_drained { Arc::new(volume.with_drained().into_owned()) } else { volume.clone() };
             snapshot.sets().find_map(|set| {
                 let member =
-                    snapshot.copies(&volume.map, set).find(|it| it.node == self.node && is_on(set, it.brick))?;
+                    snapshot.copies(&volume.map, set).find(|it| it.node == self.node.id && is_on(set, it.brick))?;
                 Some(ImageAt { volume: volume.clone(), set, member: member.clone(), number: snapshot.number })
             })
         })
@@ -137,25 +151,30 @@ impl Images {
         let image = self.find_local(|snapshot| snapshot.number == number, |_, other| other == brick);
         let mut lanes = lock(&self.lanes);
         lanes.retain(|_, (_, places)| places.available_permits() < CALLS_MAX);
-        let new_lane = || (self.scheduler.lane(THREADS), Arc::new(Semaphore::new(CALLS_MAX)));
+        let new_lane = || ((self.node.new_lane)(THREADS), Arc::new(Semaphore::new(CALLS_MAX)));
         let (lane, places) = lanes.entry(brick).or_insert_with(new_lane);
         let (Some(image), Ok(place)) = (image, places.clone().try_acquire_owned()) else {
             return Box::pin(ready(Err(Stop::UNAVAILABLE)));
         };
         let exports = self.exports.clone();
-        let answer = lane.run(move || (calls::answer(&image, ask, &exports), place).0);
+        let (sender, answer) = oneshot::channel();
+        lane(Box::new(move || {
+            let reply = calls::answer(&image, ask, &exports);
+            drop(place);
+            drop(sender.send(reply));
+        }));
         Box::pin(async move { answer.await.unwrap_or(Err(Errno::EIO)).map_err(Stop::from) })
     }
 
     /// Calls an image on any node.
     pub async fn ask(&self, image: &ImageAt, ask: Ask) -> Result<Reply, Stop> {
         let call = Call { brick: image.member.brick, number: image.number, ask };
-        if image.member.node == self.node {
+        if image.member.node == self.node.id {
             return self.serve(call).await;
-        } else if self.ways.cluster_version.load(Ordering::Relaxed) < CLUSTER_VERSION_0_4 {
+        } else if self.node.cluster_version.load(Ordering::Relaxed) < CLUSTER_VERSION_0_4 {
             return Err(Errno::EOPNOTSUPP.into());
         }
-        match (self.ways.ask)(image.member.node, image.volume.map.id, image.set, PeerCall::Image(call)).await? {
+        match (self.node.ask)(image.member.node, image.volume.map.id, image.set, PeerCall::Image(call)).await? {
             PeerReply::Image(reply) => Ok(reply),
             _ => Err(Errno::EPROTO.into()),
         }

@@ -1,10 +1,9 @@
 //! What the host supplies to the bricks that it opens: routes to other nodes and to the manager, clocks and disks.
 
 use crate::brick::lifecycle::open::Machine;
-use crate::brick::set::Stop;
 use crate::brick::set::replication::{MemberMessage, SetAsk};
 use crate::brick::volume::rebalance::driver::AskResize;
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Propose};
+use crate::brick::volume::{AskNode, Propose};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
 use std::collections::HashMap;
@@ -12,9 +11,6 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::oneshot;
-
-/// Asks a set of a volume on another node.
-pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Stop>> + Send + Sync>;
 
 /// Sends a message to a member of a set on another node. It may be lost.
 pub type TellMember = Arc<dyn Fn(NodeId, MemberMessage) + Send + Sync>;

@@ -42,7 +42,7 @@ pub use request::{Ask, Ran};
 pub use state::{Slot, State, TO_OPEN};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-pub use world::{BoxFuture, Propose, World};
+pub use world::{AskNode, BoxFuture, Propose, World};
 
 /// A handle to a volume. Clones are cheap and share the state.
 #[derive(Clone)]

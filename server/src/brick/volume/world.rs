@@ -8,7 +8,7 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::{CLUSTER_VERSION, VolumeState};
-use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId};
+use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,6 +17,9 @@ use tokio::sync::oneshot;
 
 /// A future that another set's answer or a background task is.
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+
+/// Asks a set of a volume on another node.
+pub type AskNode = Arc<dyn Fn(NodeId, VolumeId, SetId, PeerCall) -> BoxFuture<Result<PeerReply, Stop>> + Send + Sync>;
 
 /// Proposes a command to the cluster. The future is true if it was applied.
 pub type Propose = Arc<dyn Fn(Command) -> BoxFuture<bool> + Send + Sync>;

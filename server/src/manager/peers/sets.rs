@@ -2,9 +2,8 @@
 //! where no answer comes nobody knows. The transactions between sets are made for that.
 
 use crate::brick::host::Host;
-use crate::brick::lifecycle::ways::AskNode;
 use crate::brick::set::Stop;
-use crate::brick::volume::{PeerCall, PeerReply};
+use crate::brick::volume::{AskNode, PeerCall, PeerReply};
 use crate::manager::peers::Peers;
 use crate::manager::peers::WIRE_MAX_BYTES;
 use crate::manager::peers::line::{self, Frame};
