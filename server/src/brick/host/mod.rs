@@ -33,6 +33,8 @@ mod stalls;
 pub mod status;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod volume_tests;
 pub mod world;
 
 pub use leases::Heard;

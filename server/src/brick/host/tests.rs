@@ -1,11 +1,11 @@
 //! A host with real bricks and no other nodes.
 
+use super::volume_tests::{CLIENT, HERE, make, open_volume, ways};
 use super::{Host, Unsettled, lock};
 use crate::brick::lifecycle::ways::Ways;
 use crate::brick::store::format::{BrickIdentity, initialise};
 use crate::brick::volume::pipeline;
 use crate::brick::volume::request::Request;
-use crate::brick::volume::tests::{CLIENT, HERE, make, open_volume, ways};
 use crate::brick::volume::{Ran, Volume};
 use crate::workers::EventLoop;
 use brickfs_common::attr::Timestamp;

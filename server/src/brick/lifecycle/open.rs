@@ -6,6 +6,7 @@
 use crate::brick::lifecycle::conversion::convert;
 use crate::brick::lifecycle::ways::Ways;
 use crate::brick::records::effect::{Effect, Note, Step};
+use crate::brick::records::keys::stands_on;
 use crate::brick::records::meta::Position;
 use crate::brick::set::SetEngine;
 use crate::brick::set::directories::inherited;
@@ -14,7 +15,6 @@ use crate::brick::set::replication::granted::Granted;
 use crate::brick::set::replication::history_file::HistoryFile;
 use crate::brick::set::replication::index::StoredIndex;
 use crate::brick::set::replication::journal::{LogReading, begin_run, find_lost, last_run};
-use crate::brick::set::replication::keys::stands_on;
 use crate::brick::set::replication::older::OlderCopy;
 use crate::brick::set::replication::overwrites::{Overwrites, doubtful};
 use crate::brick::set::replication::payload::encode_payload;

@@ -3,6 +3,7 @@
 pub mod effect;
 pub mod findings;
 pub mod handover;
+pub mod keys;
 pub mod lock_term;
 pub mod meta;
 pub mod set_xattrs;

@@ -7,9 +7,9 @@
 //! ```
 
 use super::effects::Write;
-use super::replication::keys::keys_of;
 use super::{Asker, SetEngine, Stop};
 use crate::brick::records::effect::{Effect, Outcome, Step};
+use crate::brick::records::keys::keys_of;
 use crate::brick::records::meta::Position;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;

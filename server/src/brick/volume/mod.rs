@@ -24,8 +24,6 @@ pub mod sessions;
 pub mod snapshots;
 mod state;
 pub mod stripes;
-#[cfg(test)]
-pub mod tests;
 mod world;
 
 use crate::brick::records::effect::Outcome;

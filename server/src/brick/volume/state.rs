@@ -78,7 +78,7 @@ pub struct State {
     room: Room,
     pub(super) gaps: Gaps,
     pub(super) overflow: Overflow,
-    pub(super) options: Options,
+    pub options: Options,
 }
 
 impl State {

@@ -10,6 +10,7 @@ use super::pacing::Pacing;
 use super::single::PeriodicFlush;
 use super::trail::Trail;
 use crate::brick::records::effect::{Effect, Note, Outcome, Place, Stamp, Step};
+use crate::brick::records::keys::keys_of;
 use crate::brick::records::meta::Position;
 use crate::brick::set::effects::Write;
 use crate::brick::set::{Asker, SetEngine, Stop};
@@ -299,7 +300,7 @@ impl SetEngine {
 
 /// The keys that a log record is about to change. A new file counts with all its data, see `Trail::cover_young`.
 fn changed_by(record: &Effect) -> Vec<Key> {
-    let mut keys = super::keys::keys_of(record);
+    let mut keys = keys_of(record);
     for step in &record.steps {
         match step {
             Step::Note(Note::Healed(healed)) => {

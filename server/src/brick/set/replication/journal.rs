@@ -2,8 +2,8 @@
 //! number of the process, which no other process of this brick has had.
 
 use crate::brick::records::effect::{Effect, Note, Step};
+use crate::brick::records::keys::keys_of;
 use crate::brick::records::stripe_record::STRIPE_XATTR;
-use crate::brick::set::replication::keys::keys_of;
 use crate::brick::store::fs;
 use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;

@@ -46,7 +46,6 @@ pub mod inspect;
 pub mod journal;
 mod kept;
 mod key_listing;
-pub mod keys;
 pub mod older;
 pub mod ordered_query;
 pub mod outage_file;
@@ -71,6 +70,7 @@ pub mod trail;
 mod written;
 
 use crate::brick::records::effect::Effect;
+use crate::brick::records::keys;
 use crate::brick::set::Stop;
 use crate::brick::store::notes::BrickNote;
 use brickfs_common::attr::Timestamp;

@@ -252,7 +252,7 @@ fn hold(request: &Request, ran: Ran) -> Progress {
 
 /// Holds a result until everything that it may have seen is on all in-sync replicas (R1, R10). That includes the set
 /// that has the request's effect, which after a rename can be another one.
-pub(super) fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
+pub fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
     let (volume, set) = (&request.volume, request.set());
     let state = &mut *volume.lock();
     let is_read_only = state.options.is_read_only;

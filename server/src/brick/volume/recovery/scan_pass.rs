@@ -3,8 +3,8 @@
 
 use super::lost_copies;
 use super::scan::{self, Check, DirVisit, Thing};
+use crate::brick::records::keys::keys_of;
 use crate::brick::set::Stop;
-use crate::brick::set::replication::keys::keys_of;
 use crate::brick::store::walker::{Area, Walker};
 use crate::brick::volume::checkpoints::Checkpoints;
 use crate::brick::volume::rebalance::walk::{Position, Walk};
