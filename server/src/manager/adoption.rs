@@ -7,6 +7,7 @@ use crate::brick::store::format::{BrickIdentity, read_identity};
 use crate::manager::brick_path::{BrickPath, locate_brick};
 use crate::manager::create::{self, Order, Site};
 use crate::manager::node::Node;
+use crate::manager::task_table::{Limit, NotStarted, Task, TaskTable};
 use crate::manager::{BrickOrder, CommandId, Manager};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_common::cluster::adoption::{AdoptOrder, AdoptionPhase, AdoptionReport};
@@ -14,10 +15,8 @@ use brickfs_common::cluster::command::{Command, CreateVolume, apply};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::VolumeId;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
-use std::collections::VecDeque;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 
@@ -31,7 +30,9 @@ const COMMIT_PATIENCE: Duration = Duration::from_secs(3600);
 
 /// The adoptions of this node, oldest first.
 #[derive(Default)]
-pub struct Adoptions(Mutex<VecDeque<Arc<Job>>>);
+pub struct Adoptions(TaskTable<Job, Ended>);
+
+type Ended = Result<AdoptionPhase, String>;
 
 struct Job {
     number: u64,
@@ -39,8 +40,6 @@ struct Job {
     /// The directory, without symbolic links.
     path: PathBuf,
     progress: Progress,
-    result: Mutex<Option<Result<AdoptionPhase, String>>>,
-    ended: Condvar,
 }
 
 /// What an adoption does with the cluster. It does not keep the node alive, which ends when it joins another cluster.
@@ -80,15 +79,24 @@ pub(super) fn begin_here(manager: &Manager, state: &ClusterState, order: AdoptOr
         return Ok(AdoptionReport { phase: AdoptionPhase::Adopted, resumed: true, ..AdoptionReport::default() });
     }
     let (path, plan) = Plan::new(manager, state, &order, brick)?;
-    manager.adoptions.start(order, path, plan)?.wait()
+    let task = manager.adoptions.start(order, path, plan)?;
+    await_report(&task)
 }
 
 /// Waits briefly for the end of an adoption on this node.
 pub(super) fn poll_here(manager: &Manager, number: u64) -> anyhow::Result<AdoptionReport> {
-    let jobs = manager.adoptions.0.lock().unwrap_or_else(PoisonError::into_inner);
-    let job = jobs.iter().find(|job| job.number == number).cloned();
-    drop(jobs);
-    job.context("brickd has restarted on the directory's node")?.wait()
+    let found = manager.adoptions.0.lock().find(|task| task.state().number == number);
+    let task = found.context("brickd has restarted on the directory's node")?;
+    await_report(&task)
+}
+
+fn await_report(task: &Task<Job, Ended>) -> anyhow::Result<AdoptionReport> {
+    let job = task.state();
+    job.progress.note_request();
+    let result = task.wait(WAIT);
+    let report = job.progress.with(|report| report.clone());
+    let phase = result.unwrap_or(Ok(report.phase)).map_err(|error| anyhow!(error))?;
+    Ok(AdoptionReport { job: job.number, phase, ..report })
 }
 
 /// Whether an earlier command has succeeded, although its caller may not know.
@@ -97,42 +105,36 @@ fn is_adopted(state: &ClusterState, name: &str, brick: &BrickPath) -> bool {
 }
 
 impl Adoptions {
-    fn start(&self, order: AdoptOrder, path: PathBuf, plan: Plan) -> anyhow::Result<Arc<Job>> {
-        let mut jobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let overlaps = |job: &&Arc<Job>| job.path.starts_with(&path) || path.starts_with(&job.path);
-        if let Some(job) = jobs.iter().filter(overlaps).find(|job| job.is_running()) {
+    fn start(&self, order: AdoptOrder, path: PathBuf, plan: Plan) -> anyhow::Result<Arc<Task<Job, Ended>>> {
+        let mut tasks = self.0.lock();
+        let overlaps = |job: &Job| job.path.starts_with(&path) || path.starts_with(&job.path);
+        if let Some(task) = tasks.find(|task| overlaps(task.state()) && task.is_running()) {
+            let job = task.state();
             let is_same = job.path == path && job.order.name == order.name && job.order.check == order.check;
             let work = if job.order.check { "checked" } else { "adopted" };
             ensure!(is_same, "{} is being {work} as volume '{}': wait for that", job.order.brick, job.order.name);
-            return Ok(job.clone());
+            return Ok(task);
         }
-        if jobs.len() >= JOBS_MAX {
-            let ended = jobs.iter().position(|job| !job.is_running());
-            jobs.remove(
-                ended.with_context(|| format!("the node is running {JOBS_MAX} adoptions: wait for one to end"))?,
-            );
-        }
-        let (progress, result, ended) = Default::default();
-        let job = Arc::new(Job { number: rand::random::<u32>().into(), order, path, progress, result, ended });
-        let (running, thread) = (job.clone(), std::thread::Builder::new().name("adopt".into()));
-        thread.stack_size(adopt::STACK_BYTES).spawn(move || running.run(&plan)).context("cannot start a thread")?;
-        jobs.push_back(job.clone());
-        Ok(job)
+        let started = tasks.start(
+            Limit::Running { max: JOBS_MAX, kept: JOBS_MAX },
+            std::thread::Builder::new().name("adopt".into()).stack_size(adopt::STACK_BYTES),
+            Job { number: rand::random::<u32>().into(), order, path, progress: Progress::default() },
+            move |task| task.state().log_end(task.state().adopt(&plan, || task.wake())),
+            |job| job.log_end(Err(anyhow!("it failed inside brickd; see its log"))),
+        );
+        started.map_err(|reason| match reason {
+            NotStarted::Full => anyhow!("the node is running {JOBS_MAX} adoptions: wait for one to end"),
+            NotStarted::NoThread(error) => anyhow::Error::new(error).context("cannot start a thread"),
+        })
     }
 }
 
 impl Job {
-    fn is_running(&self) -> bool {
-        self.result.lock().unwrap_or_else(PoisonError::into_inner).is_none()
-    }
-
     fn is_checking(&self) -> bool {
         self.progress.with(|report| report.phase == AdoptionPhase::Checking)
     }
 
-    fn run(&self, plan: &Plan) {
-        let result = catch_unwind(AssertUnwindSafe(|| self.adopt(plan)));
-        let result = result.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
+    fn log_end(&self, result: anyhow::Result<AdoptionPhase>) -> Ended {
         let result = result.map_err(|error| format!("{}: {error:#}", self.order.brick));
         match &result {
             Ok(phase) => tracing::info!(brick = self.order.brick, ?phase, "an adoption has ended"),
@@ -141,11 +143,10 @@ impl Job {
             }
             Err(error) => tracing::error!("an adoption has failed: {error}"),
         }
-        *self.result.lock().unwrap_or_else(PoisonError::into_inner) = Some(result);
-        self.ended.notify_all();
+        result
     }
 
-    fn adopt(&self, plan: &Plan) -> anyhow::Result<AdoptionPhase> {
+    fn adopt(&self, plan: &Plan, wake_requests: impl FnOnce()) -> anyhow::Result<AdoptionPhase> {
         if let Some(volume) = plan.earlier.filter(|_| !self.order.check) {
             plan.give_up(volume)?;
         }
@@ -157,26 +158,13 @@ impl Job {
             return Ok(AdoptionPhase::Checked);
         }
         // Ends the request that is waiting, so that the next one comes at once.
-        self.ended.notify_all();
+        wake_requests();
         ensure!(self.progress.await_request(), "the command was interrupted during the check, so nothing was changed");
         for note in self.progress.with(|report| report.notes.clone()) {
             tracing::warn!(brick = self.order.brick, "adopting: {note}");
         }
         adoption.convert(&plan.identity, &self.progress)?;
         plan.create_volume().map(|()| AdoptionPhase::Adopted)
-    }
-
-    fn wait(&self) -> anyhow::Result<AdoptionReport> {
-        self.progress.note_request();
-        let mut guard = self.result.lock().unwrap_or_else(PoisonError::into_inner);
-        if guard.is_none() {
-            guard = self.ended.wait_timeout(guard, WAIT).unwrap_or_else(PoisonError::into_inner).0;
-        }
-        let result = guard.clone();
-        drop(guard);
-        let report = self.progress.with(|report| report.clone());
-        let phase = result.unwrap_or(Ok(report.phase)).map_err(|error| anyhow!(error))?;
-        Ok(AdoptionReport { job: self.number, phase, ..report })
     }
 }
 

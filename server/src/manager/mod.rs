@@ -60,6 +60,7 @@ mod snapshots;
 mod standstill;
 pub mod startup;
 pub mod stopping;
+mod task_table;
 mod ticks;
 mod volume_sync;
 

@@ -7,12 +7,11 @@ use super::{find_volume, place_of};
 use crate::brick::set::replication::comparison::Purpose;
 use crate::manager::Manager;
 use crate::manager::brick_path::parse_brick;
+use crate::manager::task_table::{Limit, NotStarted, Task, TaskTable};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob, SetCompare};
-use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::cluster::state::{VOLUMES_MAX, VolumeState};
 use brickfs_common::ids::{BrickId, SetId};
-use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -20,17 +19,26 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// So long is it known what came of one.
 const KEPT: Duration = Duration::from_secs(300);
+/// Each volume can have one running comparison.
+const LIMIT: Limit = Limit::Running { max: VOLUMES_MAX, kept: VOLUMES_MAX };
 
 /// The compares that this node runs or has run.
 #[derive(Default)]
-pub struct Jobs(Mutex<BTreeMap<u64, Arc<Job>>>);
+pub struct Jobs(TaskTable<Comparison, Compared>);
+
+struct Comparison {
+    number: u64,
+    volume: String,
+    job: Arc<Job>,
+}
+
+type Compared = Result<CompareReport, String>;
 
 /// Tells a comparison whether to continue.
 pub type IsWanted = Arc<dyn Fn() -> bool + Send + Sync>;
 
-/// One of them.
+/// The progress of a comparison, and whether anybody still wants it.
 pub struct Job {
-    volume: String,
     /// It ends when nobody has asked for it for this long.
     patience: Duration,
     asked_at: Mutex<Instant>,
@@ -44,26 +52,15 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Job {
-    pub(super) fn new(volume: &str, patience: Duration) -> Job {
+    pub(super) fn new(patience: Duration) -> Job {
         let now =
             HealJob { set: SetId(0), done_permille: 0, differences_count: 0, doing: None, result: None, error: None };
-        Job {
-            volume: volume.to_owned(),
-            patience,
-            asked_at: Mutex::new(Instant::now()),
-            is_wanted: Arc::new(|| true),
-            now: Mutex::new(now),
-        }
+        Job { patience, asked_at: Mutex::new(Instant::now()), is_wanted: Arc::new(|| true), now: Mutex::new(now) }
     }
 
     /// A job that no client polls.
     pub(super) fn unattended(is_wanted: IsWanted) -> Job {
-        Job { is_wanted, ..Job::new("", Duration::MAX) }
-    }
-
-    fn is_over(&self) -> bool {
-        let now = lock(&self.now);
-        now.result.is_some() || now.error.is_some()
+        Job { is_wanted, ..Job::new(Duration::MAX) }
     }
 
     pub(super) fn is_abandoned(&self) -> bool {
@@ -87,24 +84,45 @@ impl Job {
 }
 
 impl Jobs {
-    /// A job of this number that is there already, or a new one with `true`.
-    fn begin(&self, number: u64, volume: &str) -> anyhow::Result<(Arc<Job>, bool)> {
-        let mut jobs = lock(&self.0);
-        jobs.retain(|_, job| !job.is_over() || lock(&job.asked_at).elapsed() < KEPT);
-        if let Some(job) = jobs.get(&number) {
-            return Ok((job.clone(), false));
+    /// Starts `work` unless a comparison has this number already, and returns the status.
+    fn begin(
+        &self,
+        number: u64,
+        volume: &str,
+        work: impl FnOnce(&Arc<Job>) -> anyhow::Result<CompareReport> + Send + 'static,
+    ) -> anyhow::Result<HealJob> {
+        let mut tasks = self.0.lock();
+        tasks.remove_if(|task| !task.is_running() && lock(&task.state().job.asked_at).elapsed() >= KEPT);
+        if let Some(task) = tasks.find(|task| task.state().number == number) {
+            return Ok(status(&task));
         }
-        if jobs.values().any(|job| job.volume == volume && !job.is_over()) {
+        if tasks.find(|task| task.state().volume == volume && task.is_running()).is_some() {
             bail!("the bricks of volume '{volume}' are being compared already: wait until that has finished");
         }
-        let job = Arc::new(Job::new(volume, PATIENCE));
-        jobs.insert(number, job.clone());
-        Ok((job, true))
+        let job = Arc::new(Job::new(PATIENCE));
+        let started = tasks.start(
+            LIMIT,
+            std::thread::Builder::new().name("heal-compare".into()),
+            Comparison { number, volume: volume.to_owned(), job: job.clone() },
+            move |task| work(&task.state().job).map_err(|error| format!("{error:#}")),
+            |_| Err("it failed inside brickd; see its log".to_owned()),
+        );
+        match started {
+            Ok(task) => Ok(status(&task)),
+            Err(NotStarted::Full) => bail!("{VOLUMES_MAX} volumes are being compared already: try again later"),
+            Err(NotStarted::NoThread(error)) => {
+                Ok(HealJob { error: Some(format!("cannot start a thread for it: {error}")), ..job.look() })
+            }
+        }
     }
+}
 
-    fn find(&self, number: u64) -> anyhow::Result<Arc<Job>> {
-        let found = lock(&self.0).get(&number).cloned();
-        found.context("brickd restarted, which cancelled the comparison: run the command again")
+fn status(task: &Task<Comparison, Compared>) -> HealJob {
+    // The result is read first, so that it comes with the final progress.
+    match (task.result(), task.state().job.look()) {
+        (None, progress) => progress,
+        (Some(Ok(report)), progress) => HealJob { result: Some(report), ..progress },
+        (Some(Err(error)), progress) => HealJob { error: Some(error), ..progress },
     }
 }
 
@@ -120,37 +138,23 @@ pub(in crate::manager) fn begin(
     let striped = manager.volume(name).ok().filter(|volume| volume.started && volume.map.stripes.is_some());
     let volume = striped.map_or_else(|| find_volume(&*manager.state()?, name), Ok)?;
     let sources = sources(&volume, from)?;
-    let (job, is_new) = manager.heals.begin(number, name)?;
-    if is_new {
-        let (asker, run, is_named) = (manager.asker(), job.clone(), from.is_some());
-        let compare = move || {
-            let begin = |set, may_heal| {
-                let action = if may_heal { action } else { HealAction::Check };
-                Comparing::new(asker.clone(), volume.map.id, set, action, run.clone())
-                    .named(is_named)
-                    .resumable(Purpose::Check, number)
-            };
-            let ended = catch_unwind(AssertUnwindSafe(|| {
-                check_stripes(&asker, &volume, compare_all(&volume, &sources, begin)?)
-            }));
-            let ended = ended.unwrap_or_else(|_| Err(anyhow!("it failed inside brickd; see its log")));
-            let mut now = lock(&run.now);
-            match ended {
-                Ok(report) => now.result = Some(report),
-                Err(error) => now.error = Some(format!("{error:#}")),
-            }
+    let (asker, is_named) = (manager.asker(), from.is_some());
+    manager.heals.begin(number, name, move |job| {
+        let begin = |set, may_heal| {
+            let action = if may_heal { action } else { HealAction::Check };
+            Comparing::new(asker.clone(), volume.map.id, set, action, job.clone())
+                .named(is_named)
+                .resumable(Purpose::Check, number)
         };
-        let started = std::thread::Builder::new().name("heal-compare".into()).spawn(compare);
-        if let Err(error) = started {
-            lock(&job.now).error = Some(format!("cannot start a thread for it: {error}"));
-        }
-    }
-    Ok(job.look())
+        check_stripes(&asker, &volume, compare_all(&volume, &sources, begin)?)
+    })
 }
 
 /// How that stands.
 pub(in crate::manager) fn poll(heals: &Jobs, number: u64) -> anyhow::Result<HealJob> {
-    Ok(heals.find(number)?.look())
+    let found = heals.0.lock().find(|task| task.state().number == number);
+    let task = found.context("brickd restarted, which cancelled the comparison: run the command again")?;
+    Ok(status(&task))
 }
 
 /// The sets that may be healed, each with the brick whose version wins where there is no majority.
@@ -198,12 +202,15 @@ mod tests {
     #[test]
     fn a_compare_begins_once_and_one_volume_has_one() {
         let jobs = Jobs::default();
-        let (first, is_new) = jobs.begin(1, "v").unwrap();
-        assert!(is_new && !jobs.begin(1, "v").unwrap().1, "its answer was lost");
-        assert!(jobs.begin(2, "v").err().unwrap().to_string().contains("already"));
-        assert!(jobs.begin(3, "w").unwrap().1 && jobs.find(9).is_err());
-        first.note(|now| now.error = Some("ended".to_owned())).unwrap();
-        assert!(jobs.begin(2, "v").unwrap().1);
-        assert_eq!(jobs.find(1).unwrap().look().error.as_deref(), Some("ended"));
+        let (end, ended) = std::sync::mpsc::channel::<&str>();
+        jobs.begin(1, "v", move |_| bail!(ended.recv()?)).unwrap();
+        let first = jobs.0.lock().find(|_| true).unwrap();
+        let begin = |number, volume| jobs.begin(number, volume, |_| bail!("another"));
+        assert!(begin(1, "v").unwrap().error.is_none(), "its answer was lost");
+        assert!(begin(2, "v").err().unwrap().to_string().contains("already"));
+        assert!(begin(3, "w").is_ok() && poll(&jobs, 9).is_err());
+        end.send("ended").unwrap();
+        assert!(first.wait(KEPT).is_some() && begin(2, "v").is_ok());
+        assert_eq!(poll(&jobs, 1).unwrap().error.as_deref(), Some("ended"));
     }
 }

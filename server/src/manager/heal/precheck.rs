@@ -5,12 +5,13 @@
 //! serves one call. Until there is one, the bricks keep the position.
 
 use super::compare::Comparing;
-use super::jobs::{Job, lock};
+use super::jobs::Job;
 use super::session::Session;
 use super::{Asker, SetNow};
 use crate::brick::set::replication::comparison::{Ask, Purpose};
 use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::manager::Manager;
+use crate::manager::task_table::{Limit, NotStarted, TaskTable};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_common::cluster::heal_report::{Difference, HealAction, STILL_COMPARING};
 use brickfs_common::cluster::state::VolumeState;
@@ -19,9 +20,8 @@ use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::replicate::key::Key;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
-use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError};
+use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -102,14 +102,18 @@ type Plan = (VolumeId, Vec<SetId>, Change);
 
 /// The comparisons of this node that no call has collected yet.
 #[derive(Default)]
-pub struct Prechecks(Mutex<BTreeMap<Plan, Arc<Precheck>>>);
+pub struct Prechecks(TaskTable<Precheck, Verdict>);
 
 struct Precheck {
+    plan: Plan,
     job: Arc<Job>,
-    result: Mutex<Option<Result<(), String>>>,
-    ended: Condvar,
+}
+
+#[derive(Clone)]
+struct Verdict {
+    result: Result<(), String>,
     /// The epochs of the sets when the comparison ended. A repair or a returning brick changes them.
-    ended_in: OnceLock<Vec<u64>>,
+    epochs: Vec<u64>,
 }
 
 impl Prechecks {
@@ -118,42 +122,38 @@ impl Prechecks {
         &self,
         plan: &Plan,
         wait: Duration,
-        epochs: impl Fn() -> Vec<u64> + Send + 'static,
+        epochs: impl Fn() -> Vec<u64> + Clone + Send + 'static,
         work: impl FnOnce(&Arc<Job>) -> anyhow::Result<()> + Send + 'static,
     ) -> anyhow::Result<()> {
-        let mut all = lock(&self.0);
-        all.retain(|_, check| !check.job.is_abandoned());
-        if all.get(plan).and_then(|check| check.ended_in.get()).is_some_and(|then| *then != epochs()) {
-            all.remove(plan);
-        }
-        if !all.contains_key(plan) {
-            ensure!(all.len() < RUNNING_MAX, "{RUNNING_MAX} commands are comparing replicas already: try again later");
-            let job = Arc::new(Job::new("", KEPT));
-            let check =
-                Arc::new(Precheck { job, result: Mutex::default(), ended: Condvar::new(), ended_in: OnceLock::new() });
-            let running = check.clone();
-            let compare = move || {
-                let result = catch_unwind(AssertUnwindSafe(|| work(&running.job)));
-                let result =
-                    result.unwrap_or_else(|_| Err(anyhow!("the comparison failed inside brickd; see its log")));
-                running.ended_in.get_or_init(epochs);
-                *lock(&running.result) = Some(result.map_err(|error| format!("{error:#}")));
-                running.ended.notify_all();
-            };
-            std::thread::Builder::new().name("heal-compare".into()).spawn(compare).context("cannot start a thread")?;
-            all.insert(plan.clone(), check);
-        }
-        let check = all[plan].clone();
-        check.job.look();
+        let mut all = self.0.lock();
+        all.remove_if(|check| check.state().job.is_abandoned());
+        all.remove_if(|check| check.state().plan == *plan && check.result().is_some_and(|it| it.epochs != epochs()));
+        let found = all.find(|check| check.state().plan == *plan);
+        let verdict = move |result: Result<(), String>| Verdict { result, epochs: epochs() };
+        let after_panic = verdict.clone();
+        let started = match found {
+            Some(check) => Ok(check),
+            None => all.start(
+                Limit::Total(RUNNING_MAX),
+                std::thread::Builder::new().name("heal-compare".into()),
+                Precheck { plan: plan.clone(), job: Arc::new(Job::new(KEPT)) },
+                move |check| verdict(work(&check.state().job).map_err(|error| format!("{error:#}"))),
+                move |_| after_panic(Err("the comparison failed inside brickd; see its log".to_owned())),
+            ),
+        };
+        let check = started.map_err(|reason| match reason {
+            NotStarted::Full => anyhow!("{RUNNING_MAX} commands are comparing replicas already: try again later"),
+            NotStarted::NoThread(error) => anyhow::Error::new(error).context("cannot start a thread"),
+        })?;
+        check.state().job.look();
         drop(all);
-        let waited = check.ended.wait_timeout_while(lock(&check.result), wait, |result| result.is_none());
-        let Some(result) = waited.unwrap_or_else(PoisonError::into_inner).0.clone() else {
-            let (percent, minutes) = (check.job.look().done_permille / 10, KEPT.as_secs() / 60);
+        let Some(Verdict { result, .. }) = check.wait(wait) else {
+            let (percent, minutes) = (check.state().job.look().done_permille / 10, KEPT.as_secs() / 60);
             bail!(
                 "{STILL_COMPARING} ({percent}%): nothing has changed yet; repeat this command within {minutes} minutes"
             );
         };
-        lock(&self.0).retain(|_, other| !Arc::ptr_eq(other, &check));
+        self.0.lock().remove(&check);
         result.map_err(|line| anyhow!(line))
     }
 }
@@ -274,7 +274,7 @@ pub(in crate::manager) fn require_agreed_root(manager: &Manager, volume: &Volume
     if now.set.in_sync.len() < 2 {
         return Ok(());
     }
-    let job = Arc::new(Job::new("", KEPT));
+    let job = Arc::new(Job::new(KEPT));
     let mut comparing = Comparing::new(asker, volume.map.id, (set, now.set.primary), HealAction::Check, job);
     let states = comparing.compare_exactly(&[Key::Object { gfid: Gfid::ROOT }])?.pop().unwrap_or_default();
     match loses_nothing(&states, |brick| brick == states[0].0) {
@@ -304,7 +304,8 @@ mod tests {
         let (end, ended) = std::sync::mpsc::channel::<()>();
         checks.run(&plan, Duration::ZERO, || vec![1], move |_| Ok(ended.recv()?)).unwrap_err();
         end.send(()).unwrap();
-        lock(&checks.0)[&plan].ended_in.wait();
+        let check = checks.0.lock().find(|_| true).unwrap();
+        assert!(check.wait(KEPT).is_some());
         checks.run(&plan, KEPT, || vec![2], |_| bail!("they differ")).unwrap_err();
     }
 }

@@ -6,12 +6,12 @@ use super::checks::{self, set_failed};
 use super::{check_replica, sets_of};
 use crate::manager::Manager;
 use crate::manager::snapshots::space;
-use anyhow::{Context as _, anyhow, bail};
+use crate::manager::task_table::{Limit, NotStarted, Task, TaskTable};
+use anyhow::anyhow;
 use brickfs_common::cluster::resize_plan::{Loss, SurveyAnswer, compute_plan, weights_of};
-use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 /// Most surveys that run on a node at once.
 const RUNNING_MAX: usize = 4;
@@ -36,68 +36,40 @@ pub struct SurveyOrder<'a> {
 
 /// The surveys of this node, by job number.
 #[derive(Default)]
-pub struct Surveys(Mutex<BTreeMap<u64, Arc<Job>>>);
+pub struct Surveys(TaskTable<u64, Surveyed>);
 
-struct Job {
-    started: Instant,
-    result: Mutex<Option<Result<SurveyAnswer, String>>>,
-    ended: Condvar,
-}
-
-impl Job {
-    fn is_running(&self) -> bool {
-        self.result.lock().unwrap_or_else(PoisonError::into_inner).is_none()
-    }
-
-    fn run(&self, work: Work) {
-        let result = catch_unwind(AssertUnwindSafe(work));
-        let result = result.unwrap_or_else(|_| Err(anyhow!("the survey failed inside brickd; see its log")));
-        *self.result.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(result.map_err(|error| format!("{error:#}")));
-        self.ended.notify_all();
-    }
-
-    fn wait(&self) -> anyhow::Result<SurveyAnswer> {
-        let result = self.result.lock().unwrap_or_else(PoisonError::into_inner);
-        let waited = self.ended.wait_timeout_while(result, WAIT, |result| result.is_none());
-        let (result, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        result.clone().unwrap_or(Ok(SurveyAnswer::Running)).map_err(|error| anyhow!(error))
-    }
-}
+type Surveyed = Result<SurveyAnswer, String>;
 
 impl Surveys {
-    fn find(&self, number: u64) -> Option<Arc<Job>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(&number).cloned()
-    }
-
-    fn start(&self, number: u64, work: Work) -> anyhow::Result<Arc<Job>> {
-        let mut jobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(job) = jobs.get(&number) {
-            return Ok(job.clone());
+    fn start(&self, number: u64, work: Work) -> anyhow::Result<Arc<Task<u64, Surveyed>>> {
+        let mut tasks = self.0.lock();
+        if let Some(task) = tasks.find(|task| *task.state() == number) {
+            return Ok(task);
         }
-        if jobs.values().filter(|job| job.is_running()).count() >= RUNNING_MAX {
-            bail!("this node is computing {RUNNING_MAX} plans already: try again when one has ended");
-        }
-        let ended = jobs.iter().filter(|(_, job)| !job.is_running());
-        let oldest = ended.min_by_key(|(_, job)| job.started).map(|(number, _)| *number);
-        if let Some(oldest) = oldest.filter(|_| jobs.len() >= KEPT_MAX) {
-            jobs.remove(&oldest);
-        }
-        let job = Arc::new(Job { started: Instant::now(), result: Mutex::new(None), ended: Condvar::new() });
-        let running = job.clone();
-        let thread = std::thread::Builder::new().name("survey".into());
-        thread.spawn(move || running.run(work)).context("cannot start a thread for the survey")?;
-        jobs.insert(number, job.clone());
-        Ok(job)
+        let started = tasks.start(
+            Limit::Running { max: RUNNING_MAX, kept: KEPT_MAX },
+            std::thread::Builder::new().name("survey".into()),
+            number,
+            move |_| work().map_err(|error| format!("{error:#}")),
+            |_| Err("the survey failed inside brickd; see its log".to_owned()),
+        );
+        started.map_err(|reason| match reason {
+            NotStarted::Full => {
+                anyhow!("this node is computing {RUNNING_MAX} plans already: try again when one has ended")
+            }
+            NotStarted::NoThread(error) => anyhow::Error::new(error).context("cannot start a thread for the survey"),
+        })
     }
 }
 
 /// Starts the survey with this number unless it is known, and waits briefly for its result.
 pub(in crate::manager) fn run(manager: &Manager, number: u64, order: &SurveyOrder<'_>) -> anyhow::Result<SurveyAnswer> {
-    match manager.surveys.find(number) {
-        Some(job) => job.wait(),
-        None => manager.surveys.start(number, prepare_survey(manager, order)?)?.wait(),
-    }
+    let found = manager.surveys.0.lock().find(|task| *task.state() == number);
+    let task = match found {
+        Some(task) => task,
+        None => manager.surveys.start(number, prepare_survey(manager, order)?)?,
+    };
+    task.wait(WAIT).unwrap_or(Ok(SurveyAnswer::Running)).map_err(|error| anyhow!(error))
 }
 
 /// Refuses what the command itself would refuse, so that nobody waits for a walk in vain.
