@@ -132,7 +132,7 @@ pub enum Fop {
         parent: ObjectRef,
         name: Name,
     },
-    /// Looks a name up; a file that its node leads is opened, too, as the reply says, and may come with it.
+    /// Looks a name up; a file that its node leads is opened, too, as the reply says.
     LookupOpen {
         parent: ObjectRef,
         name: Name,
@@ -181,9 +181,9 @@ pub enum Fop {
         truncate: bool,
         /// For writing: refused on a volume that is read-only.
         writes: bool,
-        /// For reading: the brick's file may come with the reply.
+        /// Asks for `FopReply::descriptor`. Servers after release 0.4.0 ignore it.
         wants_descriptor: bool,
-        /// Where that does not, all of a file of `CONTENT_MAX_BYTES` at most may be the answer. Its access time stays.
+        /// All of a file of `CONTENT_MAX_BYTES` at most may be the answer. Its access time stays.
         wants_content: bool,
     },
     Release {
@@ -193,7 +193,7 @@ pub enum Fop {
         object: ObjectRef,
         offset: u64,
         size: u32,
-        /// The brick's file may come with the reply.
+        /// Asks for `FopReply::descriptor`. Servers after release 0.4.0 ignore it.
         wants_descriptor: bool,
     },
     Write {
@@ -458,7 +458,7 @@ pub struct FopReply {
     pub parent: Option<Attr>,
     /// Attributes of the new parent after a rename.
     pub new_parent: Option<Attr>,
-    /// The brick's file, open for reading, where client and brick are on one machine.
+    /// The brick's file, open for reading. Only a server up to release 0.4.0 on the same host sends it.
     pub descriptor: Option<Descriptor>,
     /// The object was opened, though that was not all that was asked for.
     pub opened: bool,

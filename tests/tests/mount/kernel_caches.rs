@@ -145,7 +145,6 @@ fn speed_of_a_lock_on_a_file_that_has_grown_elsewhere() {
     /// A fifth of the 250 ms after which a call is sent that nobody drives.
     const MEDIAN_MAX: Duration = Duration::from_millis(50);
     case(MOUNT, |case| {
-        // No file of a set with copies is passed: its last byte is asked for.
         let safe = Copies::start(case, 1, 2)?;
         let mounts =
             [safe.mount_with(1, "one", &["-o", "poll=off"])?, safe.mount_with(1, "other", &["-o", "poll=off"])?];

@@ -1,9 +1,9 @@
-//! File descriptor passing (SCM_RIGHTS, unix(7)). `brickd` sends a descriptor with a reply, and a client on the same host
-//! then reads the brick's file directly, without a round trip.
+//! File descriptor passing (SCM_RIGHTS, unix(7)). `brickd` sends the descriptor of the shared-memory buffer with its
+//! handshake reply. Servers up to release 0.4.0 also send descriptors of brick files, so clients accept one with any reply.
 //!
 //! The descriptors of a connection are numbered from 1 in the order in which they are sent, and a reply carries the number
 //! of its descriptor. A descriptor travels with the next bytes written to the socket, so it has arrived when its reply is
-//! read. The server passes a file only on request, only open for reading, and only over a Unix socket.
+//! read.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind::WouldBlock};

@@ -2,8 +2,7 @@
 //!
 //! | Module | Saves |
 //! |---|---|
-//! | [`descriptors`] | the round trip of a read: the client reads the brick's file directly |
-//! | [`shared_buffer`] | the copies of large reads and writes |
+//! | [`shared_buffer`], passed by [`descriptors`] | the copies of large reads and writes |
 //! | [`ring`] | HTTP/2 and socket processing of small messages |
 //! | [`polling`], [`unix_socket`] | thread wake-ups |
 //!

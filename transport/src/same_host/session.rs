@@ -10,7 +10,6 @@ use brickfs_common::fop::{FEATURE_LENT_DATA, FEATURE_RINGS};
 use brickfs_proto::v1::reply::Answer;
 use brickfs_proto::v1::{Call, Op, Reply};
 use futures::Stream;
-use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tonic::{Extensions, Status};
 
@@ -88,11 +87,8 @@ impl SameHost {
         Ok(())
     }
 
-    /// Attaches `file` to a reply, and moves the reply's data into the slot that its request named.
-    pub fn prepare_reply(&self, reply: &mut Reply, file: Option<OwnedFd>) {
-        if let (Some(file), Some(descriptors)) = (file, &self.descriptors) {
-            reply.descriptor = descriptors.pass(file).unwrap_or_default();
-        }
+    /// Moves a reply's data into the slot that its request named.
+    pub fn prepare_reply(&self, reply: &mut Reply) {
         if let Some(buffer) = &self.buffer {
             let data: &[u8] = if let Some(Answer::Data(data)) = &reply.answer { data } else { &[] };
             let length = buffer.put(reply.request, data);
@@ -105,12 +101,10 @@ impl SameHost {
     /// Sends a message through the ring if possible, and otherwise hands it to `to_stream`, which must not block.
     pub fn send(&self, message: Result<Reply, Status>, to_stream: impl FnOnce(Result<Reply, Status>)) {
         let mut ring = self.lock_reply_ring();
-        if let (Some(ring), Ok(reply)) = (&mut ring, &message) {
-            if reply.descriptor != 0 {
-                ring.pass_by(); // a descriptor can travel only with bytes on the socket
-            } else if ring.offer(reply) {
-                return;
-            }
+        if let (Some(ring), Ok(reply)) = (&mut ring, &message)
+            && ring.offer(reply)
+        {
+            return;
         }
         to_stream(message);
     }
@@ -132,6 +126,7 @@ mod tests {
     use super::*;
     use crate::same_host::shared_buffer::Borrowed;
     use brickfs_common::fop::PIECE_BYTES;
+    use std::os::fd::OwnedFd;
 
     /// Runs the handshake, and maps the memory that a client would receive.
     fn handshake(is_local: bool, features: u64) -> (SameHost, Option<Borrowed>) {
@@ -175,19 +170,17 @@ mod tests {
         let mut call = Call { request: 7, op: Op::Read.into(), lent_offset, lent_length, ..Call::default() };
         session.resolve_call(&mut call).unwrap();
         let mut reply = Reply { request: 7, answer: Some(Answer::Data("data".into())), ..Reply::default() };
-        session.prepare_reply(&mut reply, None);
+        session.prepare_reply(&mut reply);
         assert_eq!(reply.answer, None);
         assert_eq!(client.take_data(7, reply.lent_length).unwrap(), "data");
         assert!(session.resolve_call(&mut Call { lent_offset: u32::MAX, ..call }).is_err());
     }
 
     #[test]
-    fn the_ring_delivers_no_reply_that_has_a_descriptor_or_follows_an_error() {
+    fn the_ring_delivers_no_reply_that_follows_an_error() {
         let (session, client) = handshake(true, FEATURE_LENT_DATA | FEATURE_RINGS);
         let (_, mut replies) = client.unwrap().ring_ends().unwrap();
         replies.set_looking(true);
-        assert!(uses_stream(&session, Reply { descriptor: 2, ..Reply::default() }));
-        replies.note_streamed();
         assert!(!uses_stream(&session, Reply::default()));
         assert_eq!(replies.take(), Ok(Some(Reply::default())));
         session.fail();

@@ -15,7 +15,7 @@ use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{CallHeader, Fop, FopReply, Making, ObjectRef, WriteFlags};
+use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Making, ObjectRef, WriteFlags};
 use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, TxId, VolumeId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::membership::recall::begin_recall;
@@ -235,4 +235,24 @@ fn a_retried_open_counts_once_with_or_without_a_handshake() {
     assert_eq!([open_count(), open_count()], [1, 1]);
     volume.lock().clients.announce(CLIENT, Default::default());
     assert_eq!(open_count(), 1);
+}
+
+#[test]
+fn a_client_that_asks_for_a_descriptor_gets_the_data_instead() {
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mut map = make(dir.path());
+    map.sets[0] = SetMap::first(SetId(0), map.sets[0].members[..1].to_vec());
+    map.options = BTreeMap::from([("checksums".to_owned(), "off".to_owned())]);
+    let volume = open_volume(1, map, HERE, &ways(&dir.path().join("notes"), &Arc::default()));
+    let (parent, name) = (ObjectRef { gfid: Gfid::ROOT, home: SetId(0) }, Name::new("file").unwrap());
+    let making = Making::File { open: false, exclusive: true, truncate: false };
+    let made = ask(&volume, 1, Fop::Make { parent, name, making, perm: 0o644, umask: 0 }).attr.unwrap();
+    let (object, data) = (ObjectRef { gfid: made.gfid, ..parent }, Bytes::from_static(b"data"));
+    ask(&volume, 2, Fop::Write { object, offset: 0, data: data.clone(), flags: WriteFlags::default() });
+    let open = Fop::Open { object, truncate: false, writes: false, wants_descriptor: true, wants_content: true };
+    let read = Fop::Read { object, offset: 0, size: 4, wants_descriptor: true };
+    for (request, fop) in [(3, open), (4, read)] {
+        let reply = ask(&volume, request, fop);
+        assert_eq!((reply.result, reply.descriptor), (Ok(Answer::Data(data.clone())), None));
+    }
 }

@@ -232,7 +232,7 @@ impl FopsService {
         if served.silence.has_begun() {
             return Err(Status::unavailable("the volume is being reopened: reconnect"));
         }
-        // Its calls fail from now on, but it would go on reading the files that it was passed.
+        // Its calls fail from now on. The client library shows that through `Volume::session_with_lease`.
         replies.send(ServerMessage::FilesVoid, None).await
     }
 

@@ -48,14 +48,13 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// The reply as it is sent; its file goes ahead.
+    /// The reply as it is sent.
     fn to_wire(&self, mut reply: FopReply) -> Reply {
         if let Some(access) = &self.access {
             access.show(&mut reply);
         }
-        let file = reply.descriptor.clone();
         let mut wire = Reply::from(ServerMessage::Reply(reply));
-        self.same_host.prepare_reply(&mut wire, file.and_then(|file| Arc::into_inner(file.0)));
+        self.same_host.prepare_reply(&mut wire);
         wire
     }
 

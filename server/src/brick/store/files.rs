@@ -7,7 +7,6 @@ use brickfs_common::replicate::pace::Pace;
 use brickfs_common::volume_spec::Atime;
 use bytes::Bytes;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 /// Work that makes something durable. It waits for the disk, so it runs outside all locks.
@@ -139,9 +138,6 @@ pub trait FileStore {
     fn open_file(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno>;
     /// Work that makes one object durable with fsync(2) or fdatasync(2).
     fn fsyncer(&mut self, gfid: &Gfid, data_only: bool) -> Result<Flush, Errno>;
-    /// A read-only descriptor for a client on this host, whose kernel keeps the access time as `policy` says. `None` if
-    /// the store cannot offer that.
-    fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<OwnedFd>, Errno>;
 
     /// lseek(2) with `SEEK_SET`, `SEEK_DATA` or `SEEK_HOLE`.
     fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno>;

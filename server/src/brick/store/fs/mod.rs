@@ -43,7 +43,7 @@ impl File {
         }
     }
 
-    /// The kernel's descriptor, to pass to another process.
+    /// The kernel's descriptor. A simulated file has none.
     pub fn into_linux(self) -> Option<OwnedFd> {
         match self {
             File::Linux(fd) => Some(fd),

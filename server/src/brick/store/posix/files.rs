@@ -13,7 +13,7 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::pace::Pace;
 use brickfs_common::volume_spec::Atime;
 use bytes::Bytes;
-use rustix::fs::{OFlags, SeekFrom};
+use rustix::fs::SeekFrom;
 use std::sync::Arc;
 
 impl DataFile for File {
@@ -107,17 +107,6 @@ impl FileStore for PosixStore {
 
     fn fsyncer(&mut self, gfid: &Gfid, data_only: bool) -> Result<Flush, Errno> {
         syncing::fsyncer(self, gfid, data_only).map(|sync| self.writeback.around_sync(&[*gfid], sync))
-    }
-
-    fn file_to_read(&mut self, gfid: &Gfid, policy: Atime) -> Result<Option<std::os::fd::OwnedFd>, Errno> {
-        let noatime = match policy {
-            // The client would read without verifying.
-            _ if self.checksums.is_on() => return Ok(None),
-            Atime::Noatime => OFlags::NOATIME,
-            Atime::Relatime if self.keeps_relatime => OFlags::empty(),
-            Atime::Relatime | Atime::Strict => return Ok(None),
-        };
-        self.open_object(gfid, OFlags::RDONLY | noatime).map(File::into_linux)
     }
 
     fn seek_in(&mut self, gfid: &Gfid, offset: u64, whence: i32) -> Result<u64, Errno> {

@@ -83,7 +83,7 @@ use lru::LruCache;
 use mount_record::MountRecord;
 use ranges::Allocator;
 pub(super) use ranges::Disk;
-use rustix::fs::{AtFlags, Mode, OFlags, StatVfsMountFlags};
+use rustix::fs::{AtFlags, Mode, OFlags};
 use seen::Seen;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;
@@ -131,8 +131,6 @@ pub struct PosixStore {
     mount: MountRecord,
     checksums: checksums::Owner,
     counting: Option<counting::Counting>,
-    /// Reading a file sets its access time as with the mount option `relatime`.
-    keeps_relatime: bool,
     disk: Disk,
     /// The block size of the file system.
     block_bytes: u64,
@@ -240,8 +238,6 @@ impl PosixStore {
         let mut missing = Vec::new();
         let mut sub = |name: &'static str| open_or_make_dir(&dot, name, &mut missing);
         let device = super::images::btrfs::device_of(path)?;
-        let flags = fs::fstatvfs(&root).map_err(errno)?.f_flag;
-        let unwanted = StatVfsMountFlags::NOATIME | StatVfsMountFlags::RDONLY;
         let (disk, tmp) = (Disk::of(&root)?, Arc::new(sub("tmp")?));
         let mut store = PosixStore {
             set,
@@ -254,7 +250,6 @@ impl PosixStore {
             has_compact_meta: has_compact_meta(path),
             upgrade: upgrade::Upgrade::new(has_cluster_7(path)),
             upgrade_8: upgrade::Upgrade::new(has_cluster_8(path)),
-            keeps_relatime: flags.contains(StatVfsMountFlags::RELATIME) && !flags.intersects(unwanted),
             disk,
             syncing: syncing::Syncing::of(&root, device, disk_error)?,
             writeback: Writeback::default(),

@@ -15,22 +15,15 @@ use crate::brick::volume::sessions::orphans;
 use crate::brick::volume::{Ask, State, done};
 use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, Descriptor, FopReply, ObjectRef, WriteFlags};
+use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, FopReply, ObjectRef, WriteFlags};
 use brickfs_common::ids::Gfid;
 use brickfs_common::volume_spec::{Atime, ReadCheck};
 use bytes::Bytes;
-use std::sync::Arc;
 
 /// Least size of a file that a write may reach: what ext4 with 4 KiB blocks takes.
 pub const FILE_SIZE_MAX: u64 = brickfs_common::stripes::FILE_BYTES_MAX;
 
-pub fn open_file(
-    state: &mut State,
-    ask: &Ask,
-    object: ObjectRef,
-    truncate: bool,
-    wants_descriptor: bool,
-) -> Result<FopReply, Stop> {
+pub fn open_file(state: &mut State, ask: &Ask, object: ObjectRef, truncate: bool) -> Result<FopReply, Stop> {
     let engine = state.set(object.home)?;
     match engine.store().meta(&object.gfid)?.kind {
         Kind::File => {}
@@ -42,31 +35,23 @@ pub fn open_file(
         Kind::Symlink => return Err(Errno::ELOOP.into()),
         _ => return Err(Errno::ENXIO.into()),
     }
-    let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
-    if descriptor.is_none() {
-        state.set(object.home)?.store().open_file(&object.gfid)?;
-    }
-    Ok(FopReply { descriptor, ..make::open_existing(state, ask, object, truncate)? })
+    engine.store().open_file(&object.gfid)?;
+    make::open_existing(state, ask, object, truncate)
 }
 
-/// Opens the file that was found: its client will probably ask for that next. One on this machine may get it along.
-pub fn open_found(state: &mut State, ask: &Ask, found: FopReply, wants_content: bool) -> FopReply {
+/// Opens the file that was found: its client will probably ask for that next.
+pub fn open_found(state: &mut State, ask: &Ask, found: FopReply) -> FopReply {
     let file = found.attr.as_ref().filter(|attr| attr.kind == Kind::File);
     let Some(object) = file.map(|attr| ObjectRef { gfid: attr.gfid, home: attr.home }) else { return found };
     if state.set(object.home).is_ok_and(|engine| engine.transit().is_sealed(&object.gfid)) {
         return found;
     }
-    // A small file's bytes may go by a ring, which a descriptor cannot.
-    let is_sent_whole = wants_content && file.is_some_and(|attr| may_send_whole(&state.options, ask, attr));
-    let descriptor = if is_sent_whole { None } else { descriptor(state, object) };
-    // Without it the client reads through this node, which keeps the file open for that.
-    let can_open = descriptor.is_some()
-        || state.set(object.home).is_ok_and(|engine| engine.store().open_file(&object.gfid).is_ok());
+    let can_open = state.set(object.home).is_ok_and(|engine| engine.store().open_file(&object.gfid).is_ok());
     if !can_open {
         return found;
     }
     state.clients.note_open(ask.asker, object.gfid, object.home);
-    FopReply { descriptor, opened: true, ..found }
+    FopReply { opened: true, ..found }
 }
 
 /// Whether all of a file may be the answer to its open.
@@ -79,7 +64,7 @@ fn may_send_whole(options: &Options, ask: &Ask, attr: &Attr) -> bool {
 
 /// The reply to an open, with all of the file if that is small and in the page cache.
 pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
-    let is_fit = |attr: &&Attr| reply.descriptor.is_none() && may_send_whole(&state.options, ask, attr);
+    let is_fit = |attr: &&Attr| may_send_whole(&state.options, ask, attr);
     let content = reply.attr.as_ref().filter(is_fit).and_then(|attr| {
         let file = state.set(attr.home).ok()?.store().open_file(&attr.gfid).ok()?;
         // A lookup may have waited since it saw the size; one byte more shows a file that has grown.
@@ -87,20 +72,6 @@ pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
         (data.len() as u64 == attr.size).then_some(data)
     });
     FopReply { result: Ok(content.map_or(Answer::Done, Answer::Data)), ..reply }
-}
-
-/// The file for a client on this machine to read from, where its reads leave the access time that the volume's
-/// option asks for.
-fn descriptor(state: &mut State, object: ObjectRef) -> Option<Descriptor> {
-    if state.options.is_snapshot {
-        // The client could not turn to another image.
-        return None;
-    }
-    let policy = state.options.atime;
-    // Of several members, only who holds the lease may answer (R5).
-    let engine = state.set(object.home).ok().filter(|engine| !engine.can_fail_over())?;
-    let file = engine.store().file_to_read(&object.gfid, policy).ok()??;
-    Some(Descriptor(Arc::new(file)))
 }
 
 pub fn release(state: &mut State, asker: Asker, object: ObjectRef) -> FopReply {
@@ -117,13 +88,7 @@ pub fn release(state: &mut State, asker: Asker, object: ObjectRef) -> FopReply {
     done(asker.request)
 }
 
-pub fn read(
-    state: &mut State,
-    ask: &Ask,
-    object: ObjectRef,
-    (offset, size): (u64, u32),
-    wants_descriptor: bool,
-) -> Progress {
+pub fn read(state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u64, u32)) -> Progress {
     let opened = state.set(object.home).and_then(|engine| {
         let ctime = engine.store().meta(&object.gfid)?.ctime;
         Ok((engine.store().open_file(&object.gfid).inspect_err(|error| engine.read_error().note(*error))?, ctime))
@@ -132,22 +97,14 @@ pub fn read(
         Ok(opened) => opened,
         Err(error) => return Err(error).into(),
     };
-    let descriptor = if wants_descriptor { descriptor(state, object) } else { None };
     let atime = if ask.is_prefetch { Atime::Noatime } else { state.options.atime };
     let (request, size) = (ask.asker.request, size as usize);
     let (leases, reader) = (state.clients.leases.clone(), ask.asker.client);
     let read = move |file: &dyn DataFile, data| {
-        let may_have_moved = match &descriptor {
-            Some(passed) => {
-                read_through(passed, offset);
-                atime != Atime::Noatime
-            }
-            None => file.note_read(atime, ctime),
-        };
-        if may_have_moved {
+        if file.note_read(atime, ctime) {
             leases.with(|table| table.access_by_read(object, (reader, request), tokio::time::Instant::now()));
         }
-        FopReply { result: Ok(Answer::Data(data)), descriptor, ..done(request) }
+        FopReply { result: Ok(Answer::Data(data)), ..done(request) }
     };
     match file.read_cached(offset, size) {
         Ok(Some(data)) => Ok(read(&*file, data)).into(),
@@ -257,11 +214,4 @@ pub fn kill_priv(state: &mut State, object: ObjectRef, asker: Asker) -> Result<(
         state.commit_change(object.home, Change::preparing(asker, time, steps))?;
     }
     Ok(())
-}
-
-/// Reads through a descriptor that is passed on, so that its kernel keeps the access time from this read on. Were it
-/// set here, the ctime that moves with it would be the later one, and the next read through it would count again.
-fn read_through(passed: &Descriptor, offset: u64) {
-    // What cannot be read now has been read before, through another one.
-    rustix::io::pread(&*passed.0, &mut [0; 1][..], offset).ok();
 }

@@ -71,17 +71,17 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         Fop::ReadLink { object } => {
             state.set(object.home).and_then(|home| attrs::read_link(home.store(), request, *object))
         }
-        Fop::Open { object, truncate, writes, wants_descriptor, wants_content } => {
+        Fop::Open { object, truncate, writes, wants_content, .. } => {
             if *writes {
                 writeback::note_open(&mut state, ask, object.gfid);
             }
-            let opened = file_io::open_file(&mut state, ask, *object, *truncate, *wants_descriptor);
+            let opened = file_io::open_file(&mut state, ask, *object, *truncate);
             let opened = opened.map(|reply| with_others(&mut state, asker.client, reply));
             opened.map(|reply| if *wants_content { file_io::with_content(&mut state, ask, reply) } else { reply })
         }
         Fop::Release { object } => Ok(file_io::release(&mut state, asker, *object)),
-        Fop::Read { object, offset, size, wants_descriptor } => {
-            return Some(file_io::read(&mut state, ask, *object, (*offset, *size), *wants_descriptor));
+        Fop::Read { object, offset, size, .. } => {
+            return Some(file_io::read(&mut state, ask, *object, (*offset, *size)));
         }
         Fop::Write { object, offset, data, flags } => {
             let written = writeback::check_unchanged(&mut state, ask, *object)
@@ -119,7 +119,7 @@ async fn run(volume: &Volume, ask: Ask, fop: Fop) -> Ran {
         Fop::LookupOpen { parent, name, wants_content } => {
             let found = lookup::lookup(volume, ask, parent, &name).await?;
             let mut state = volume.lock();
-            let reply = file_io::open_found(&mut state, &ask, found, wants_content);
+            let reply = file_io::open_found(&mut state, &ask, found);
             if let Some(attr) = reply.attr.as_ref().filter(|_| reply.opened && !wants_content) {
                 writeback::note_open(&mut state, &ask, attr.gfid);
             }
