@@ -25,6 +25,7 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_transport::round_trips::{self, Leg, RoundTrip};
+use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 use tracing::Instrument as _;
 
@@ -39,7 +40,13 @@ impl Volume {
     /// Asks a set, or tells it something that stands on answers of sets alone. An answer is on all members of the set that
     /// gives it, and cannot be lost any more. Where this node leads no other set that is not waited for: all that comes of
     /// it is in the same log behind it, or goes out by `tell` or the client's reply, which wait.
-    pub(super) async fn peer(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
+    ///
+    /// The future is boxed so that its code is compiled once, and not with each caller.
+    pub(super) fn peer(&self, to: SetId, call: PeerCall) -> BoxFuture<'_, Result<PeerReply, Stop>> {
+        Box::pin(self.route_peer_call(to, call))
+    }
+
+    async fn route_peer_call(&self, to: SetId, call: PeerCall) -> Result<PeerReply, Stop> {
         // Other sets are told of these answers by `peer`; and the lock on directory renames is what puts renames in order
         // that have no keys in common.
         let is_passed_on = matches!(
@@ -160,15 +167,26 @@ impl Volume {
         if replication::driver::settle_reply(self, to).instrument(span).await { answer } else { Err(Stop::UNAVAILABLE) }
     }
 
+    /// Answers a call of a rebalance or about quotas. These futures are large, so they are boxed. `answer_here` itself is
+    /// not, because it checks each read and write of a client whose root is squashed.
+    fn answer_boxed<'a>(&'a self, to: SetId, call: &'a PeerCall) -> Option<BoxFuture<'a, Result<PeerReply, Stop>>> {
+        match call {
+            PeerCall::Elastic(call) => Some(Box::pin(async move {
+                calls::serve(Site { volume: self, set: to }, call)
+                    .await
+                    .map(|reply| PeerReply::Elastic(Box::new(reply)))
+            })),
+            PeerCall::Quota(call) => Some(Box::pin(async move {
+                quotas::calls::serve(self, to, call).await.map(|reply| PeerReply::Quota(Box::new(reply)))
+            })),
+            _ => None,
+        }
+    }
+
     /// What a set of this node says now; it may still be lost.
     pub(super) async fn answer_here(&self, to: SetId, call: &PeerCall) -> Result<PeerReply, Stop> {
-        if let PeerCall::Elastic(call) = call {
-            return calls::serve(Site { volume: self, set: to }, call)
-                .await
-                .map(|reply| PeerReply::Elastic(Box::new(reply)));
-        }
-        if let PeerCall::Quota(call) = call {
-            return quotas::calls::serve(self, to, call).await.map(|reply| PeerReply::Quota(Box::new(reply)));
+        if let Some(answer) = self.answer_boxed(to, call) {
+            return answer.await;
         }
         loop {
             let unknown_parent;

@@ -12,6 +12,7 @@ use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
+use futures::future::BoxFuture;
 use std::collections::HashSet;
 
 /// Deepest path that a copy is made for; a bound for damaged handles, not for users.
@@ -37,6 +38,15 @@ pub async fn ensure_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(
     if lookup::is_open_on(volume, set, dir)? {
         return Ok(());
     }
+    bring_dir_boxed(volume, set, dir).await
+}
+
+/// Compiles `bring_dir` once, and not with each caller of `ensure_dir`.
+fn bring_dir_boxed(volume: &Volume, set: SetId, dir: ObjectRef) -> BoxFuture<'_, Result<(), Stop>> {
+    Box::pin(bring_dir(volume, set, dir))
+}
+
+async fn bring_dir(volume: &Volume, set: SetId, dir: ObjectRef) -> Result<(), Stop> {
     if volume.is_here(set) && volume.lock().set(set)?.is_in_doubt() {
         lookup::directory(volume, dir).await?;
     }
