@@ -108,7 +108,7 @@ impl Backup {
         if checksum_of(summed) != checksum {
             bail!("the backup is damaged: its checksum does not match");
         }
-        let body: Body = serde_json::from_str(body).context("the backup does not decode")?;
+        let body: Body = serde_json::from_slice(body.as_bytes()).context("the backup does not decode")?;
         let bound = serde_json::to_vec(&body.state)?;
         let state = read_state(&bound).map_err(|error| anyhow::anyhow!("the backup {error}"))?;
         Ok(Backup { state, made_ms: body.made_ms, authority: body.authority, bound })

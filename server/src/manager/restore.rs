@@ -62,7 +62,7 @@ impl Restoring {
             text => Zeroizing::new(text.with_context(|| format!("cannot read {}", path.display()))?),
         };
         let read = || -> anyhow::Result<Restoring> {
-            let stored: Stored<serde_json::Value> = serde_json::from_str(&text)?;
+            let stored: Stored<serde_json::Value> = serde_json::from_slice(text.as_bytes())?;
             let state = read_state(&serde_json::to_vec(&stored.state)?)?;
             let key = Zeroizing::new(stored.key);
             let authority = Authority::from_pem(&stored.certificate, &key)?;
