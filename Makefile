@@ -64,7 +64,7 @@ PREVIOUS_DIR := target/releases/$(PREVIOUS_RELEASE)
 # Has benchmarks alone, whose library takes long to build.
 NOT_TESTED := --exclude brickfs-benches
 # The simulator compiles the server again.
-NOT_RUN := $(NOT_TESTED) --exclude brickfs-sim --exclude brickfs-sim-server
+NOT_RUN := $(NOT_TESTED) --exclude brickfs-sim
 # Debian keeps the server's programs out of PATH, below a directory of their version.
 POSTGRESQL := $(TOOLS)/postgresql
 POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck

@@ -20,7 +20,7 @@ nextest() {
 
 if [ "$area" = unit ]; then
   # --lib would also build the server's unit tests for the simulator's copy, which lacks their dependencies.
-  targets=(--lib --bins --exclude brickfs-sim-server)
+  targets=(--lib --bins)
 elif [ -n "$area" ]; then
   if [ ! -f "tests/tests/$area/main.rs" ]; then
     echo "there is no test area '$area': choose one of $(ls tests/tests | tr '\n' ' ')unit" >&2

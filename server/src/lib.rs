@@ -5,14 +5,9 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
 
-#[cfg(not(feature = "simulated"))]
 pub mod bench;
-#[cfg(not(feature = "simulated"))]
-mod brick;
-#[cfg(feature = "simulated")]
 pub mod brick;
 mod config;
-#[cfg(not(feature = "simulated"))]
 pub mod fuzz;
 mod grpc;
 mod manager;
@@ -58,14 +53,14 @@ use tonic::transport::Server;
 use tower::Layer as _;
 use workers::{EventLoop, Runtimes};
 
-/// Tests and the simulator shrink batches, tables and caches, so that a few files reach their limits.
-const SMALL_LIMITS: bool = cfg!(any(test, feature = "simulated"));
+#[cfg(test)]
+crate::simulate_in_tests!();
+
 /// Connections to the Unix socket that wait to be accepted. The kernel may allow fewer.
 const BACKLOG: u32 = 65_535;
 const HEAP_TRIM_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The whole of `brickd`, from its arguments to its exit code.
-#[cfg(not(feature = "simulated"))]
 pub fn run() -> ExitCode {
     let result =
         Config::load().and_then(|config| if config.is_check_only { Ok(()) } else { serve_until_stopped(&config) });

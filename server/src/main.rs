@@ -2,9 +2,6 @@
 
 use std::process::ExitCode;
 
-#[cfg(feature = "simulated")]
-compile_error!("the feature 'simulated' is only for sim/server: brickd would keep its bricks in memory");
-
 fn main() -> ExitCode {
     brickfs_server::run()
 }

@@ -36,7 +36,7 @@ mod tests;
 mod workload;
 
 use brickfs_mount::Consistency;
-use brickfs_sim_server::brick::sim::{disk, mistakes, rng};
+use brickfs_server::brick::sim::{disk, mistakes, rng};
 use client::Client;
 use cluster::{Cluster, Report};
 use futures::stream::FuturesUnordered;
@@ -48,6 +48,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use workload::Workload;
+
+brickfs_server::simulate_in_tests!();
 
 /// The virtual time in which a history has to end.
 const HISTORY_MAX: Duration = Duration::from_secs(400);

@@ -3,10 +3,10 @@
 use super::*;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
-use brickfs_sim_server::brick::records::handover::HandoverStep;
-use brickfs_sim_server::brick::set::SetEngine;
-use brickfs_sim_server::brick::set::admission::rules;
-use brickfs_sim_server::brick::set::commit::Change;
+use brickfs_server::brick::records::handover::HandoverStep;
+use brickfs_server::brick::set::SetEngine;
+use brickfs_server::brick::set::admission::rules;
+use brickfs_server::brick::set::commit::Change;
 use std::sync::Arc;
 
 /// Kills a node at each of its system calls during the call that `prepare` returns. The node is back before it is evicted.

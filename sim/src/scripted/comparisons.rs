@@ -4,10 +4,10 @@ use super::support::*;
 use brickfs_common::heal::portion::{compare_digests, compare_portions};
 use brickfs_common::jobs::{JobKind, JobStatus};
 use brickfs_common::replicate::key::Key;
-use brickfs_sim_server::brick::set::Stop;
-use brickfs_sim_server::brick::set::replication::comparison::{Ask, Purpose, Reply, SessionId};
-use brickfs_sim_server::brick::set::replication::inspect::{Answer, Question, answer_heal};
-use brickfs_sim_server::brick::store::walker::Walker;
+use brickfs_server::brick::set::Stop;
+use brickfs_server::brick::set::replication::comparison::{Ask, Purpose, Reply, SessionId};
+use brickfs_server::brick::set::replication::inspect::{Answer, Question, answer_heal};
+use brickfs_server::brick::store::walker::Walker;
 
 fn try_step(stage: &Stage, node: usize, ask: Ask) -> Result<Reply, Stop> {
     let (volume, brick) = (stage.process(node).server().unwrap().volume, stage.map().sets[0].members[node].brick);

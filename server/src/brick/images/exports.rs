@@ -2,6 +2,7 @@
 
 use crate::brick::store::format::read_identity;
 use crate::brick::store::images;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::copies::transfer::Query;
 use crate::brick::store::posix::copies::transfer::export::Exporter;
 use brickfs_common::errno::Errno;
@@ -15,7 +16,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
-const CHUNK_BYTES: usize = if crate::SMALL_LIMITS { 20_000 } else { 1_200 << 10 };
+const CHUNK_BYTES: Limit<usize> = Limit { real: 1_200 << 10, small: 20_000 };
 /// Further receivers have to wait.
 const OPEN_MAX: usize = 64;
 /// An image is closed when it has not been asked for this long.
@@ -93,7 +94,7 @@ impl Open {
                 0
             }
         };
-        let end = self.batch.len().min(start + CHUNK_BYTES);
+        let end = self.batch.len().min(start + CHUNK_BYTES.get());
         Ok(Chunk { bytes: self.batch.slice(start..end), sum: (end == self.batch.len()).then(|| xxh3_64(&self.batch)) })
     }
 }

@@ -5,6 +5,7 @@ use super::SetEngine;
 use super::replication::shard::{Shard, ShardState as _};
 use super::replication::status::has_all_data;
 use crate::brick::store::checksums::{Checksums, PIECE_BYTES, Status};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Found, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::health::BrickStatus;
@@ -16,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 /// A batch ends after this much data or this many objects.
 const BATCH_BYTES: u64 = 32 << 20;
-const BATCH_OBJECTS: usize = if crate::SMALL_LIMITS { 32 } else { 256 };
+const BATCH_OBJECTS: Limit<usize> = Limit { real: 256, small: 32 };
 /// It also ends after so many steps of the walker, which may find nothing.
 const BATCH_WALKS: usize = 16;
 
@@ -83,12 +84,12 @@ impl Reader {
         while let Some(gfid) = self.listed.front().map(|found| found.gfid).or(walker.position()) {
             let offset = if gfid == self.cursor.gfid { self.cursor.offset } else { 0 };
             self.cursor = Cursor { gfid, offset };
-            if objects == BATCH_OBJECTS || walks == BATCH_WALKS || batch.bytes >= BATCH_BYTES {
+            if objects == BATCH_OBJECTS.get() || walks == BATCH_WALKS || batch.bytes >= BATCH_BYTES {
                 batch.next = Some(self.cursor);
                 break;
             }
             if self.listed.is_empty() {
-                (self.listed, walks) = (walker.step(BATCH_OBJECTS)?.into(), walks + 1);
+                (self.listed, walks) = (walker.step(BATCH_OBJECTS.get())?.into(), walks + 1);
                 continue;
             }
             objects += 1;

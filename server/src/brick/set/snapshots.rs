@@ -9,6 +9,7 @@ use crate::brick::set::directories::{inherited, touches};
 use crate::brick::set::replication::status;
 #[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
+use crate::brick::store::limit::Limit;
 use brickfs_common::replicate::key::{Key, KeySet};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -19,7 +20,7 @@ pub const HOLD_MAX: Duration = Duration::from_millis(4_500);
 /// An image is given up when this many keys have changed during one pass.
 const CHANGED_KEYS_MAX: usize = 4 << 20;
 /// With every so many changed ranges, further ones are noted in units of twice the size, so that they merge.
-const RANGES_PER_DOUBLING: usize = if crate::SMALL_LIMITS { 16 } else { 1 << 16 };
+const RANGES_PER_DOUBLING: Limit<usize> = Limit { real: 1 << 16, small: 16 };
 
 /// Identifies one hold: the attempt's number, and a count within the attempt. Later ones are greater.
 pub type HoldId = (u64, u32);
@@ -112,7 +113,7 @@ impl State {
 
 fn note_key(changed: &mut KeySet, key: &Key) {
     let Key::Data { gfid, start, end } = *key else { return changed.insert(key) };
-    let unit = 4096u64 << (changed.counts().2.count / RANGES_PER_DOUBLING).min(20);
+    let unit = 4096u64 << (changed.counts().2.count / RANGES_PER_DOUBLING.get()).min(20);
     changed.insert(&Key::Data { gfid, start: start - start % unit, end: end.div_ceil(unit).saturating_mul(unit) });
 }
 
@@ -224,6 +225,6 @@ mod tests {
         let keys: Vec<Key> = writes.map(|start| Key::Data { gfid: Gfid::ROOT, start, end: start + 1 }).collect();
         let mut changed = KeySet::default();
         keys.iter().for_each(|key| note_key(&mut changed, key));
-        assert!(changed.len() < 20 * RANGES_PER_DOUBLING && keys.iter().all(|key| changed.overlaps(key)));
+        assert!(changed.len() < 20 * RANGES_PER_DOUBLING.get() && keys.iter().all(|key| changed.overlaps(key)));
     }
 }

@@ -1,10 +1,11 @@
 //! The parts of the simulator (`sim/`) that the brick's code calls. The unit tests use the disk too.
 
-#![cfg_attr(test, allow(dead_code, clippy::unwrap_used, reason = "this is test code, and the simulator uses the rest"))]
+#![allow(missing_docs, clippy::unwrap_used, reason = "this is test code")]
 
 pub mod disk;
 pub mod mistakes;
 pub mod rng;
+pub mod switch;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -14,6 +14,7 @@ pub mod fs;
 mod gfids;
 pub mod heal;
 pub mod images;
+pub mod limit;
 pub mod log;
 pub mod notes;
 pub mod posix;

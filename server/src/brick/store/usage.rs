@@ -8,6 +8,7 @@
 //! estimate. The objects are listed without the lock, so the ledger adds those that have changed since the listing began.
 
 use super::walker::Walker;
+use crate::brick::store::limit::Limit;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::quota::{BLOCK_BYTES, Project, Totals, Usage, charge};
@@ -21,11 +22,11 @@ const SPARSE_MAX: usize = 1 << 20;
 /// Most files that wait to be mapped. Further ones keep their estimate.
 const UNMAPPED_MAX: usize = 1 << 20;
 /// A recount puts mapping off until so many files wait, so that one fragmented file does not delay its totals.
-const DEFERRED_MAX: usize = if crate::SMALL_LIMITS { 2 } else { 65_536 };
+const DEFERRED_MAX: Limit<usize> = Limit { real: 65_536, small: 2 };
 /// Files in one step of the mapping.
 const MAPPED_AT_ONCE: usize = 16;
 /// After so many objects have changed ahead of a recount, its listing starts again from where it is.
-const TOUCHED_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 65_536 };
+const TOUCHED_MAX: Limit<usize> = Limit { real: 65_536, small: 8 };
 const FILE_VERSION: u8 = 1;
 
 /// What the brick has of an object that belongs to a project and is homed here.
@@ -112,7 +113,7 @@ impl Recount {
         let is_unlisted = self.unlisted.is_some_and(|from| gfid >= from);
         let waiting = if is_unlisted { &mut self.touched } else { &mut self.listed };
         waiting.insert(gfid);
-        if self.touched.len() > TOUCHED_MAX {
+        if self.touched.len() > TOUCHED_MAX.get() {
             (self.listing, self.touched) = (next_listing(), BTreeSet::new());
         }
     }
@@ -305,7 +306,7 @@ impl UsageLedger {
 
     /// The next step of a recount, or `None` once it has ended. All changes must be settled before a step.
     pub fn recount_step(&mut self) -> Option<RecountStep> {
-        if let Some(recount) = self.recount.as_ref().filter(|_| self.unmapped.len() < DEFERRED_MAX) {
+        if let Some(recount) = self.recount.as_ref().filter(|_| self.unmapped.len() < DEFERRED_MAX.get()) {
             match (recount.listed.first(), recount.unlisted) {
                 (Some(gfid), _) => return Some(RecountStep::Count(*gfid)),
                 (None, Some(from)) => return Some(RecountStep::List(recount.listing, from)),

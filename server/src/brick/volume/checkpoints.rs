@@ -6,6 +6,7 @@
 use super::rebalance::Site;
 use crate::brick::records::effect::Step;
 use crate::brick::set::Stop;
+use crate::brick::store::limit::Limit;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::Gfid;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
@@ -18,7 +19,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// A checkpoint is due after this time for every four sets, since each set may flush all others for it, or after so many
 /// names and objects.
 const INTERVAL: Duration = Duration::from_secs(10);
-const WORK_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 1 << 18 };
+const WORK_MAX: Limit<usize> = Limit { real: 1 << 18, small: 8 };
 /// Part of the hash. Raise it when the type of any position changes.
 const FORMAT: u8 = 1;
 
@@ -60,12 +61,12 @@ impl Checkpoints {
 
     /// Makes a checkpoint due now.
     pub fn hasten(&mut self) {
-        self.work = WORK_MAX;
+        self.work = WORK_MAX.get();
     }
 
     /// Whether it is time to `save`.
     pub fn is_due(&self) -> bool {
-        self.work >= WORK_MAX || self.work > 0 && self.last.elapsed() >= self.interval
+        self.work >= WORK_MAX.get() || self.work > 0 && self.last.elapsed() >= self.interval
     }
 
     /// Saves a position, unless the set's `life` is over. No failure that keeps the run may undo the work before it.

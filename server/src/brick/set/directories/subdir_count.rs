@@ -7,6 +7,7 @@ use crate::brick::records::effect::{Item, Old, Step};
 use crate::brick::set::admission::rules::Rule;
 use crate::brick::set::commit::Change;
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::limit::Limit;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
@@ -14,7 +15,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// With more changed subdirectories than this, the count fails.
-const CHANGED_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 1 << 20 };
+const CHANGED_MAX: Limit<usize> = Limit { real: 1 << 20, small: 8 };
 
 /// A count that is under way. Dropping it ends it.
 pub struct SubdirCount(Arc<Mutex<Tally>>);
@@ -108,7 +109,7 @@ impl Tally {
             Some(_) | None => {}
         }
         self.changed.insert(gfid);
-        if self.changed.len() > CHANGED_MAX { Err(Stop::UNAVAILABLE) } else { Ok(()) }
+        if self.changed.len() > CHANGED_MAX.get() { Err(Stop::UNAVAILABLE) } else { Ok(()) }
     }
 }
 

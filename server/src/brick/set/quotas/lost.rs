@@ -1,6 +1,7 @@
 //! What the primary of the root's home knows about quotas whose directories are gone. `volume::quotas::watch` finds them.
 
 use crate::brick::set::SetEngine;
+use crate::brick::store::limit::Limit;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::SetId;
@@ -9,7 +10,7 @@ use brickfs_common::size_text::size;
 use std::collections::BTreeMap;
 
 /// Quotas that are checked in one turn.
-const CHECKED_AT_ONCE: usize = if crate::SMALL_LIMITS { 2 } else { 64 };
+const CHECKED_AT_ONCE: Limit<usize> = Limit { real: 64, small: 2 };
 /// Most lost quotas that the status names.
 const NAMED_MAX: usize = 16;
 
@@ -32,7 +33,7 @@ pub fn take_turn(set: &mut SetEngine) -> Vec<(Project, ObjectRef)> {
         let home = watch.homes.get(project).copied().flatten().unwrap_or(quota.home);
         (*project, ObjectRef { gfid: quota.root, home })
     };
-    let turn = due.by_ref().take(CHECKED_AT_ONCE).map(locate).collect();
+    let turn = due.by_ref().take(CHECKED_AT_ONCE.get()).map(locate).collect();
     watch.next = due.next().map_or(0, |(project, _)| *project);
     turn
 }

@@ -224,8 +224,8 @@ impl<S: Shard> Brick for Served<'_, S> {
 fn tell_homed(brick: &mut impl Brick, set: SetId, from: &Gfid) -> Result<Answer, Stop> {
     let (mut walker, mut found) =
         (Walker::new(&brick.path()?, &[Area::Files, Area::Dirs, Area::Orphans], *from), Vec::new());
-    while walker.position().is_some() && found.len() < PORTION_OBJECTS {
-        found.extend(walker.step(PORTION_OBJECTS)?);
+    while walker.position().is_some() && found.len() < PORTION_OBJECTS.get() {
+        found.extend(walker.step(PORTION_OBJECTS.get())?);
     }
     walker.warm(&found);
     let homed = brick.each(&found, |store, Found { gfid, .. }| {

@@ -529,7 +529,7 @@ impl Replica {
     /// Does what can be done without the volume; the rest stays, in its order.
     fn pump(&mut self) {
         if self.history_file.cluster_version() >= CLUSTER_VERSION_0_4 {
-            self.member.enable_offers(catch_up::LIMITS);
+            self.member.enable_offers(catch_up::LIMITS.get());
         }
         self.history_file.save(&mut self.member);
         self.queue.extend(self.member.take_actions());

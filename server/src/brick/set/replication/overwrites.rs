@@ -13,13 +13,14 @@
 //! These names are read only if the `trail` cannot tell, and by older releases.
 
 use crate::brick::records::effect::Note;
+use crate::brick::store::limit::Limit;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::{Key, TO_END};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Files that are told apart; with more of them it may be any file.
-const FILES_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 8_192 };
+const FILES_MAX: Limit<usize> = Limit { real: 8_192, small: 8 };
 /// What file systems zero in place is less than a block of theirs; a smaller one than this is not in use.
 const BLOCK_BYTES: u64 = 4_096;
 /// Stands for any file.
@@ -56,14 +57,14 @@ impl Overwrites {
     pub fn write_over(&mut self, gfid: &Gfid) -> bool {
         let barriers = self.barriers;
         // Any file may be meant only while there are too many: it would never end.
-        let is_one_of_many = self.files.len() >= FILES_MAX;
+        let is_one_of_many = self.files.len() >= FILES_MAX.get();
         let known = if self.files.contains_key(gfid) || !is_one_of_many { gfid } else { &ANY };
         self.files.get_mut(known).map(|file| file.written = barriers).is_some()
     }
 
     /// A file that is younger than the last barrier is written over. False: it has to be named first, for there are too many.
     pub fn write_over_young(&mut self, gfid: Gfid) -> bool {
-        let has_room = self.files.len() < FILES_MAX;
+        let has_room = self.files.len() < FILES_MAX.get();
         if has_room {
             self.files.insert(gfid, File { written: self.barriers, is_named: false });
         } else {
@@ -74,7 +75,7 @@ impl Overwrites {
 
     /// A file is to be named.
     pub fn ask(&mut self, gfid: Gfid) {
-        let is_many = self.files.len() + self.asked.len() + self.flushing.len() >= FILES_MAX;
+        let is_many = self.files.len() + self.asked.len() + self.flushing.len() >= FILES_MAX.get();
         let gfid = if is_many { ANY } else { gfid };
         if !self.flushing.contains(&gfid) {
             self.asked.insert(gfid);
@@ -245,9 +246,9 @@ mod tests {
     #[test]
     fn with_too_many_files_it_may_be_any() {
         let mut overwrites = Overwrites::default();
-        (0..FILES_MAX as u64).for_each(|number| assert!(overwrites.write_over_young(file(number))));
-        assert!(!overwrites.write_over_young(file(FILES_MAX as u64)));
-        assert!(overwrites.keeps_waiting(&write(FILES_MAX as u64)));
+        (0..FILES_MAX.get() as u64).for_each(|number| assert!(overwrites.write_over_young(file(number))));
+        assert!(!overwrites.write_over_young(file(FILES_MAX.get() as u64)));
+        assert!(overwrites.keeps_waiting(&write(FILES_MAX.get() as u64)));
         overwrites.begin_naming();
         overwrites.end_naming();
         assert!(overwrites.write_over(&file(u64::MAX - 1)), "it may be any file");

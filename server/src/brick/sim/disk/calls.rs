@@ -5,6 +5,7 @@
 use super::content::{Change, PAGE_BYTES};
 use super::tree::{Attrs, DEVICE_PAGES, Number};
 use super::{Failure, NODES, PREFIX, Process, SharedDisks, TOP};
+use crate::brick::sim::switch;
 use crate::brick::store::fs::{Entries, Entry, File, Stat, StatFs};
 use brickfs_common::attr::Timestamp;
 use rustix::fs::{
@@ -420,7 +421,7 @@ fn split_number(path: &[u8]) -> Option<(usize, &[u8])> {
 impl SimulatedPath<'_> {
     /// `None` for a real path. A number after the node is an open directory, see `proc_path`.
     pub fn of(path: &[u8]) -> Option<SimulatedPath<'_>> {
-        let path = path.strip_prefix(PREFIX.as_bytes())?;
+        let path = path.strip_prefix(PREFIX.as_bytes()).filter(|_| switch::is_on())?;
         let (node, path) = split_number(path).expect("the path leads below a node");
         let (inode, path) = split_number(path).unwrap_or((TOP, path));
         let disks = NODES.with_borrow(|nodes| nodes[&node].clone());

@@ -9,6 +9,7 @@
 mod calls;
 pub mod content;
 mod image;
+#[cfg(test)]
 mod tests;
 mod tree;
 
@@ -19,7 +20,6 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 pub use calls::{Descriptor, SimulatedPath};
-#[cfg(feature = "simulated")]
 pub use image::{Fs, LIMBO, Spot};
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -12,6 +12,7 @@ use super::table::TableId;
 use super::walk::{Position, STEP_FILES, Walk};
 use super::{Checksums, objects};
 use crate::brick::store::fs::File;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::Walker;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -24,9 +25,9 @@ use tokio::time::Instant;
 /// The pieces that are hashed under the lock at once: 256 KiB.
 const STEP_PIECES: u64 = 64;
 /// With more files to visit, a walk replaces further ones.
-const VISITS_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 65_536 };
+const VISITS_MAX: Limit<usize> = Limit { real: 65_536, small: 16 };
 /// `Checksums::work` ends after so many steps, or this time.
-const BATCH_STEPS: usize = if crate::SMALL_LIMITS { 8 } else { 256 };
+const BATCH_STEPS: Limit<usize> = Limit { real: 256, small: 8 };
 const BATCH_TIME: Duration = Duration::from_millis(50);
 
 /// What a batch of background work has done.
@@ -91,7 +92,7 @@ impl Backlog {
     }
 
     pub fn has_room(&self) -> bool {
-        self.visits.len() + self.failed.len() < VISITS_MAX
+        self.visits.len() + self.failed.len() < VISITS_MAX.get()
     }
 
     pub fn queue_visit(&mut self, gfid: Gfid) {
@@ -170,7 +171,7 @@ pub fn work(checksums: &Checksums) -> Result<Worked, Errno> {
     let (begun, mut worked) = (Instant::now(), Worked::default());
     let mut result = Ok(());
     worked.must_wait = checksums.with(|ledger| ledger.rows.dirty_memory() >= DIRTY_BYTES) == Some(true);
-    for _ in 0..BATCH_STEPS {
+    for _ in 0..BATCH_STEPS.get() {
         if result.is_err() || worked.must_wait || worked.is_done || begun.elapsed() >= BATCH_TIME {
             break;
         }
@@ -189,7 +190,8 @@ pub fn work(checksums: &Checksums) -> Result<Worked, Errno> {
 
 /// Makes the visits that the last step of the walk has queued. Only the journal would keep them, and a reboot ends that.
 pub fn finish_visits(checksums: &Checksums) {
-    let visits = checksums.with(|ledger| Vec::from_iter(ledger.backlog.visits.iter().copied().take(2 * STEP_FILES)));
+    let visits =
+        checksums.with(|ledger| Vec::from_iter(ledger.backlog.visits.iter().copied().take(2 * STEP_FILES.get())));
     visits.iter().flatten().for_each(|gfid| _ = visit(checksums, gfid));
 }
 

@@ -5,21 +5,22 @@
 
 use super::pieces::ALL;
 use super::table::TableId;
+use crate::brick::store::limit::Limit;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The smallest region: 16 MiB.
-pub const REGION_PIECES: u64 = if crate::SMALL_LIMITS { 2 } else { 4096 };
+pub const REGION_PIECES: Limit<u64> = Limit { real: 4096, small: 2 };
 /// With more regions in one file, or in all, they double in size.
-const FILE_REGIONS_MAX: usize = if crate::SMALL_LIMITS { 6 } else { 128 };
-const REGIONS_MAX: usize = 4 * FILES_MAX;
+const FILE_REGIONS_MAX: Limit<usize> = Limit { real: 128, small: 6 };
+const REGIONS_MAX: Limit<usize> = Limit { real: 4096, small: 16 };
 /// Beyond so many files in one table, or in all, an intent covers a whole table.
-const FILES_PER_TABLE: usize = if crate::SMALL_LIMITS { 2 } else { 4 };
-const FILES_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 1024 };
+const FILES_PER_TABLE: Limit<usize> = Limit { real: 4, small: 2 };
+const FILES_MAX: Limit<usize> = Limit { real: 1024, small: 4 };
 /// Beyond so many tables, an intent covers a top table. Both limits are twice as high where that spares a large file.
-const TABLES_MAX: usize = if crate::SMALL_LIMITS { 2 } else { 8192 };
+const TABLES_MAX: Limit<usize> = Limit { real: 8192, small: 2 };
 
 /// The use of an intent. Those that are read from the disk have zeros.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -63,7 +64,7 @@ struct FileIntents {
 
 impl FileIntents {
     fn new(rest: Option<(u64, Use)>) -> FileIntents {
-        FileIntents { region_pieces: REGION_PIECES, regions: BTreeMap::new(), rest }
+        FileIntents { region_pieces: REGION_PIECES.get(), regions: BTreeMap::new(), rest }
     }
 
     fn regions_of(&self, pieces: &Range<u64>) -> Range<u64> {
@@ -78,13 +79,13 @@ impl FileIntents {
     fn cover(&mut self, mut pieces: Range<u64>, now: Use) -> u64 {
         if pieces.end == ALL.end {
             self.rest.take_if(|(from, _)| *from > pieces.start);
-            return self.rest.get_or_insert((pieces.start - pieces.start % REGION_PIECES, now)).1.renew(now);
+            return self.rest.get_or_insert((pieces.start - pieces.start % REGION_PIECES.get(), now)).1.renew(now);
         }
         if self.missing(&pieces) > 0 {
             // A sequential writer gets as much again as it has, so that its syncs become rare.
-            let before = (0..self.regions_of(&pieces).start).rev().take(FILE_REGIONS_MAX / 4);
+            let before = (0..self.regions_of(&pieces).start).rev().take(FILE_REGIONS_MAX.get() / 4);
             pieces.end += before.take_while(|it| self.regions.contains_key(it)).count() as u64 * self.region_pieces;
-            while self.regions.len() + self.missing(&pieces) > FILE_REGIONS_MAX {
+            while self.regions.len() + self.missing(&pieces) > FILE_REGIONS_MAX.get() {
                 self.coarsen(now);
             }
         }
@@ -109,7 +110,7 @@ impl FileIntents {
     fn retire_before(&mut self, period: u64) -> bool {
         self.rest.take_if(|(_, last)| last.period < period);
         self.regions.retain(|_, last| last.period >= period);
-        if self.region_pieces > REGION_PIECES && self.regions.len() <= FILE_REGIONS_MAX / 3 {
+        if self.region_pieces > REGION_PIECES.get() && self.regions.len() <= FILE_REGIONS_MAX.get() / 3 {
             self.region_pieces /= 2;
             self.regions = self.regions.iter().flat_map(|(it, last)| [(2 * it, *last), (2 * it + 1, *last)]).collect();
         }
@@ -142,20 +143,22 @@ impl Intents {
     /// Covers a target, and returns the generation of the header that has to be durable before it is changed.
     pub fn cover(&mut self, Target { gfid, pieces, table, is_table_costly, is_top_costly }: Target, now: Use) -> u64 {
         let has_room = || match is_table_costly {
-            true => self.files.len() < 2 * FILES_MAX,
+            true => self.files.len() < 2 * FILES_MAX.get(),
             false => {
                 let neighbours = self.files.range(table.gfids()).count();
-                !self.tables.contains_key(&table) && neighbours < FILES_PER_TABLE && self.files.len() < FILES_MAX
+                !self.tables.contains_key(&table)
+                    && neighbours < FILES_PER_TABLE.get()
+                    && self.files.len() < FILES_MAX.get()
             }
         };
         if !self.files.contains_key(&gfid.0) && !has_room() {
-            let limit = if is_top_costly { 2 * TABLES_MAX } else { TABLES_MAX };
+            let limit = if is_top_costly { 2 * TABLES_MAX.get() } else { TABLES_MAX.get() };
             let fits = self.tables.contains_key(&table) || self.tables.len() < limit;
             return self.tables.entry(if fits { table } else { TableId::top_of(&gfid) }).or_insert(now).renew(now);
         }
         let generation = self.files.entry(gfid.0).or_insert_with(|| FileIntents::new(None)).cover(pieces, now);
         while generation == now.generation
-            && self.files.values().map(|file| file.regions.len()).sum::<usize>() > REGIONS_MAX
+            && self.files.values().map(|file| file.regions.len()).sum::<usize>() > REGIONS_MAX.get()
             && let Some(file) = self.files.values_mut().max_by_key(|file| file.regions.len())
         {
             file.coarsen(now);

@@ -5,6 +5,7 @@
 use super::directory::{Directory, SEAL_BYTES, UNFINISHED};
 use super::pieces::{ALL, Ranges};
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::limit::Limit;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use rustix::fs::OFlags;
@@ -16,7 +17,7 @@ pub const NAME: &str = "journal";
 const EXACT_RECORDS: u32 = 32;
 const REGION_PIECES: u64 = 4096;
 /// A longer journal is given up until the next checkpoint.
-const BYTES_MAX: u64 = if crate::SMALL_LIMITS { 4 << 10 } else { 16 << 20 };
+const BYTES_MAX: Limit<u64> = Limit { real: 16 << 20, small: 4 << 10 };
 
 /// Files and their overwritten pieces, which may be none.
 pub type Record = Vec<([u8; 16], Range<u64>)>;
@@ -58,7 +59,7 @@ impl Journal {
         let Some((file, length)) = &mut self.file else { return Ok(()) };
         let (bytes, offset) = (self.dir.encode(&self.mount, record)?, *length);
         *length += bytes.len() as u64;
-        if offset < BYTES_MAX && file.write_all_at(&bytes, offset).is_ok() { Ok(()) } else { self.discard() }
+        if offset < BYTES_MAX.get() && file.write_all_at(&bytes, offset).is_ok() { Ok(()) } else { self.discard() }
     }
 
     /// Records that a file is about to grow, to appear or to go.

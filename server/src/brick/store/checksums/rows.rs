@@ -6,6 +6,7 @@
 use super::directory::{Directory, is_transient};
 use super::pieces::{ALL, PIECE_BYTES};
 use super::table::{Row, Table, TableId, Totals};
+use crate::brick::store::limit::Limit;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use lru::LruCache;
@@ -13,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// The memory for unchanged tables.
-const CACHE_BYTES: u64 = if crate::SMALL_LIMITS { 16 << 10 } else { 32 << 20 };
+const CACHE_BYTES: Limit<u64> = Limit { real: 32 << 20, small: 16 << 10 };
 /// So much memory in changed tables asks for a checkpoint.
 pub const DIRTY_BYTES: u64 = 32 << 20;
 
@@ -87,7 +88,7 @@ impl Rows {
     }
 
     fn trim_cache(&mut self) {
-        while self.clean_memory > CACHE_BYTES
+        while self.clean_memory > CACHE_BYTES.get()
             && self.clean.len() > 1
             && let Some((_, oldest)) = self.clean.pop_lru()
         {
@@ -378,7 +379,7 @@ mod tests {
             dir.write(&TableId::top(table).name(), 0, bytes).unwrap();
             rows.note_stored(&snapshot);
         }
-        assert!(rows.clean_memory <= CACHE_BYTES && !rows.clean.contains(&TableId::top(0)));
+        assert!(rows.clean_memory <= CACHE_BYTES.get() && !rows.clean.contains(&TableId::top(0)));
         assert_eq!(rows.get(&gfid(0, 5)).unwrap().unwrap().stored_size, 16_384);
         assert_eq!(rows.totals().files, u64::from(TABLES) * 16);
     }

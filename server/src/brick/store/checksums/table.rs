@@ -6,6 +6,7 @@
 use super::directory::Directory;
 use super::intents::REGION_PIECES;
 use super::pieces::{ALL, PIECE_BYTES, Ranges, Sum, length_in};
+use crate::brick::store::limit::Limit;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
@@ -18,8 +19,8 @@ const TOP_BITS: u8 = 14;
 const PART_BITS: u8 = 4;
 const PARTS: usize = 1 << PART_BITS;
 /// A table is split if it exceeds both. The 64 pieces of a striped file have nearly the same gfid, and so stay together.
-const SPLIT_BYTES: u64 = if crate::SMALL_LIMITS { 64 } else { 16 << 10 };
-const SPLIT_ROWS: u64 = if crate::SMALL_LIMITS { 4 } else { 64 };
+const SPLIT_BYTES: Limit<u64> = Limit { real: 16 << 10, small: 64 };
+const SPLIT_ROWS: Limit<u64> = Limit { real: 64, small: 4 };
 /// A row without its lists: on the disk, and in memory with the overhead of the map and the allocator.
 const STORED_ROW_BYTES: u64 = 26;
 const ROW_BYTES: u64 = 240;
@@ -50,7 +51,7 @@ impl Row {
 
     /// Whether its write intents name regions instead of the whole file.
     pub fn is_large(&self) -> bool {
-        self.size > REGION_PIECES * PIECE_BYTES
+        self.size > REGION_PIECES.get() * PIECE_BYTES
     }
 
     /// Drops the checksums of some pieces.
@@ -247,7 +248,7 @@ impl Table {
 
     pub fn is_too_large(&self) -> bool {
         let Totals { files, list_bytes, .. } = self.totals;
-        !self.is_split() && files > SPLIT_ROWS && files * STORED_ROW_BYTES + list_bytes > SPLIT_BYTES
+        !self.is_split() && files > SPLIT_ROWS.get() && files * STORED_ROW_BYTES + list_bytes > SPLIT_BYTES.get()
     }
 
     /// Moves its rows into parts, and returns those that have any. Call it only before `snapshot`.

@@ -2,6 +2,7 @@
 //! the rows, and then the files of checksum pages, which may have outlived both.
 
 use super::Checksums;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Names, SortedNames, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The files that one step takes from each source.
-pub const STEP_FILES: usize = if crate::SMALL_LIMITS { 3 } else { 16 };
+pub const STEP_FILES: Limit<usize> = Limit { real: 16, small: 3 };
 
 /// What a walk lists next.
 #[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -61,9 +62,10 @@ impl Walk {
             Walker::new(&checksums.lock().brick, &[Area::Files, Area::Orphans], from)
         });
         if walker.position() == Some(from) {
-            self.ahead.extend(walker.step(STEP_FILES)?.iter().map(|found| found.gfid));
+            self.ahead.extend(walker.step(STEP_FILES.get())?.iter().map(|found| found.gfid));
         }
-        let (rows, next_row) = checksums.with_rows_of(&from, |rows| rows.list(&from, STEP_FILES, |it| it.files > 0))?;
+        let (rows, next_row) =
+            checksums.with_rows_of(&from, |rows| rows.list(&from, STEP_FILES.get(), |it| it.files > 0))?;
         let end = [walker.position(), next_row].into_iter().flatten().min();
         self.ahead.extend(rows);
         let later = end.map(|end| self.ahead.split_off(&end)).unwrap_or_default();
@@ -73,7 +75,7 @@ impl Walk {
 
     fn list_pages(&mut self, checksums: &Checksums, from: u8) -> Result<Batch, Errno> {
         let Some(pages) = &mut self.pages else { return Ok((BTreeSet::new(), self.open_pages(checksums, from)?)) };
-        let Some(names) = pages.step(STEP_FILES)? else {
+        let Some(names) = pages.step(STEP_FILES.get())? else {
             self.pages = None;
             return Ok((BTreeSet::new(), from.checked_add(1).map(Position::Pages)));
         };

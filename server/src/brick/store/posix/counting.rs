@@ -5,6 +5,7 @@ use super::{PosixStore, copies};
 use crate::brick::records::effect::{Item, Old, Step};
 use crate::brick::records::stripe_record::IS_STRIPED;
 use crate::brick::store::format::DOT_DIR;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::usage::{DiskWork, Footprint, Measure, RecountStep, UsageLedger, UsageStore};
 use crate::brick::store::walker::{Area, Walker};
 use crate::brick::store::{BrickStore as _, fs};
@@ -22,9 +23,9 @@ use std::path::{Path, PathBuf};
 /// Changes are settled once there are this many, while their objects are still cached.
 const CHANGED_MAX: usize = 256;
 /// Objects that a recount measures under one hold of the lock.
-const COUNTED_AT_ONCE: usize = if crate::SMALL_LIMITS { 3 } else { 64 };
+const COUNTED_AT_ONCE: Limit<usize> = Limit { real: 64, small: 3 };
 /// A file with more blocks may have extents that are not cached with its inode, so only the job maps it.
-const MAPPED_AT_ONCE_BYTES: u64 = if crate::SMALL_LIMITS { BLOCK_BYTES } else { 1 << 20 };
+const MAPPED_AT_ONCE_BYTES: Limit<u64> = Limit { real: 1 << 20, small: BLOCK_BYTES };
 /// The ticks between two stored estimates.
 const SLOW_TICKS: u64 = 30;
 
@@ -169,7 +170,7 @@ impl PosixStore {
             if is_cancelled() {
                 return Err(Errno::ECANCELED);
             }
-            let found = walker.step(COUNTED_AT_ONCE)?;
+            let found = walker.step(COUNTED_AT_ONCE.get())?;
             walker.warm(&found);
             for measure in found.iter().filter_map(|it| self.measure(&it.gfid)) {
                 *totals.entry(measure.project).or_default() += measure.estimate();
@@ -206,7 +207,7 @@ impl PosixStore {
             measure.allocated >= measure.rounded_size() && (self.speculation.is_none() || measure.size <= BLOCK_BYTES);
         match measure.allocated {
             _ if is_dense => Footprint::complete(measure.rounded_size()),
-            ..=MAPPED_AT_ONCE_BYTES => self.map_part(gfid, measure, known).unwrap_or(known),
+            bytes if bytes <= MAPPED_AT_ONCE_BYTES.get() => self.map_part(gfid, measure, known).unwrap_or(known),
             _ => known,
         }
     }
@@ -275,7 +276,7 @@ impl UsageStore for PosixStore {
         if self.counting.as_ref().is_some_and(|it| it.doubted_in.is_some_and(|tick| it.ticks <= tick + 1)) {
             return Some(RecountStep::Wait);
         }
-        for _ in 0..COUNTED_AT_ONCE {
+        for _ in 0..COUNTED_AT_ONCE.get() {
             let Some(RecountStep::Count(gfid)) = self.counting.as_mut()?.ledger.recount_step() else { break };
             let measure = self.measure(&gfid);
             let footprint = self.map_if_small(&gfid, measure, Footprint::UNKNOWN);

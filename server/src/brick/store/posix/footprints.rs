@@ -11,6 +11,7 @@ use super::{Disk, errno};
 use crate::brick::store::feed::Edit;
 use crate::brick::store::files::DataFile as _;
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::usage::Footprint;
 use brickfs_common::errno::Errno;
 use brickfs_common::quota::BLOCK_BYTES;
@@ -20,7 +21,7 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Most data that one step examines on a file system without FIEMAP.
-const SOUGHT_BYTES_MAX: u64 = if crate::SMALL_LIMITS { 2 * BLOCK_BYTES } else { 4 << 20 };
+const SOUGHT_BYTES_MAX: Limit<u64> = Limit { real: 4 << 20, small: 2 * BLOCK_BYTES };
 
 fn rounded_size(file: &File) -> Result<u64, Errno> {
     Ok(file.size()?.next_multiple_of(BLOCK_BYTES))
@@ -40,7 +41,7 @@ fn allocated(file: &File, range: Range<u64>, drops_cache: bool) -> Result<(Vec<R
         if stat.st_blocks.saturating_mul(512) >= stat.st_size {
             return Ok((Vec::from([range.clone()]), range.end));
         }
-        let end = next_data(file, range.start)?.saturating_add(SOUGHT_BYTES_MAX).min(range.end);
+        let end = next_data(file, range.start)?.saturating_add(SOUGHT_BYTES_MAX.get()).min(range.end);
         return reserved(file, range.start..end).map(|it| (it.ranges, it.end));
     };
     let end = found.get(EXTENTS_MAX - 1).map_or(range.end, |last| last.offset + last.length);

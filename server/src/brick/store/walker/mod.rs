@@ -15,6 +15,7 @@ use super::format::DOT_DIR;
 use super::fs::{self, File};
 use super::posix::parts::part_path;
 use super::posix::{errno, handle_path};
+use crate::brick::store::limit::Limit;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 pub use names::{Names, SortedNames, find_dir};
@@ -25,7 +26,7 @@ use std::path::{Path, PathBuf};
 use window::Window;
 
 /// The handle directories that a step reads at most. Each costs a seek or two, and has 1/65,536 of a large brick.
-const BUCKETS_PER_STEP: usize = if crate::SMALL_LIMITS { 4 } else { 16 };
+const BUCKETS_PER_STEP: Limit<usize> = Limit { real: 16, small: 4 };
 
 /// Where a brick keeps something under a gfid.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -176,7 +177,7 @@ impl Walker {
             Some(outer) => outer,
             unlisted => unlisted.insert(numbered(dot, "handles")?.filter(|first| *first >= from.0[0]).collect()),
         };
-        for _ in 0..BUCKETS_PER_STEP {
+        for _ in 0..BUCKETS_PER_STEP.get() {
             if self.handles.len() > max {
                 break;
             } else if let Some(bucket) = self.buckets.front() {

@@ -1,14 +1,15 @@
 //! Sorts the entries of directories in limited memory. Each pass reads them all, in steps, and keeps the smallest.
 
 use crate::brick::store::fs::Entries;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::errno;
 use brickfs_common::errno::Errno;
 use std::collections::{BinaryHeap, VecDeque};
 
 /// The directory entries that a step reads: some dozens of blocks.
-const ENTRIES_PER_STEP: usize = if crate::SMALL_LIMITS { 8 } else { 4_096 };
+const ENTRIES_PER_STEP: Limit<usize> = Limit { real: 4_096, small: 8 };
 /// The memory for one pass: two million gfids, or half a million names of usual length.
-const BYTES_MAX: usize = if crate::SMALL_LIMITS { 400 } else { 32 << 20 };
+const BYTES_MAX: Limit<usize> = Limit { real: 32 << 20, small: 400 };
 
 /// What can be sorted.
 pub trait Item: Ord {
@@ -43,7 +44,7 @@ impl<T: Item> Pass<T> {
         }
         self.bytes += item.bytes();
         self.kept.push(item);
-        while self.bytes > BYTES_MAX && self.kept.len() > 1 {
+        while self.bytes > BYTES_MAX.get() && self.kept.len() > 1 {
             self.ceiling = self.kept.pop();
             self.bytes -= self.ceiling.as_ref().map_or(0, Item::bytes);
         }
@@ -90,7 +91,7 @@ impl<T: Item> Window<T> {
             Some(pass) => pass,
             None => Pass { unread: open()?, kept: BinaryHeap::new(), bytes: 0, ceiling: None },
         };
-        for _ in 0..ENTRIES_PER_STEP {
+        for _ in 0..ENTRIES_PER_STEP.get() {
             let Some(listing) = pass.unread.last_mut() else {
                 (self.sorted, self.has_more) = (pass.kept.into_sorted_vec().into(), pass.ceiling.is_some());
                 return Ok(true);

@@ -5,6 +5,7 @@ use crate::brick::jobs::JobKind;
 use crate::brick::set::quotas::tags::{self, Queued};
 use crate::brick::set::quotas::{limits, listings};
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::limit::Limit;
 use crate::brick::volume::namespace::inheritance;
 use crate::brick::volume::{BoxFuture, Volume};
 use brickfs_common::attr::Timestamp;
@@ -14,9 +15,9 @@ use brickfs_common::quota::{Project, Totals};
 use serde::{Deserialize, Serialize};
 
 /// Names in one effect, and under one hold of the lock.
-const NAMES_AT_ONCE: usize = if crate::SMALL_LIMITS { 2 } else { 32 };
+const NAMES_AT_ONCE: Limit<usize> = Limit { real: 32, small: 2 };
 /// Objects that one call reads. Each can cost a seek here, and another on each backup, for which writers wait.
-const OBJECTS_PER_CALL: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
+const OBJECTS_PER_CALL: Limit<usize> = Limit { real: 64, small: 4 };
 
 /// A question or an order. `step` is that of the round.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -114,7 +115,7 @@ fn in_step<T>(
 
 fn take_queued(volume: &Volume, set: SetId, step: u64, done: Option<(u64, u64)>) -> Result<Queued, Stop> {
     if let Some(mut search) = in_step(volume, set, step, |engine, _| Ok(tags::acknowledge(engine, done)))? {
-        let found = search.walker.step(OBJECTS_PER_CALL)?;
+        let found = search.walker.step(OBJECTS_PER_CALL.get())?;
         search.walker.warm(&found);
         in_step(volume, set, step, |engine, _| {
             engine.jobs().start(JobKind::QuotaTags).set_progress(search.walker.progress());
@@ -129,8 +130,8 @@ fn tag_entries(volume: &Volume, set: SetId, step: u64, dir: &Gfid, after: &[u8])
     let begin =
         |engine: &mut SetEngine, _| Ok((listings::take(engine, dir, after)?, engine.jobs().start(JobKind::QuotaTags)));
     let (mut listing, job) = in_step(volume, set, step, begin)?;
-    let (mut has_more, mut tagged, mut result) = (listing.read(OBJECTS_PER_CALL)?, 0, Ok(()));
-    for some in listing.ready.chunks(NAMES_AT_ONCE) {
+    let (mut has_more, mut tagged, mut result) = (listing.read(OBJECTS_PER_CALL.get())?, 0, Ok(()));
+    for some in listing.ready.chunks(NAMES_AT_ONCE.get()) {
         result = in_step(volume, set, step, |engine, now| tags::tag_entries(engine, now, dir, some));
         if result.is_err() {
             break;
@@ -141,7 +142,7 @@ fn tag_entries(volume: &Volume, set: SetId, step: u64, dir: &Gfid, after: &[u8])
     let last = listing.ready.drain(..tagged).next_back();
     if let Some(last) = last {
         // Reading on spares a small directory a second call. The next call meets any obstacle that is still there.
-        (listing.after, has_more, result) = (last, listing.read(OBJECTS_PER_CALL)?, Ok(()));
+        (listing.after, has_more, result) = (last, listing.read(OBJECTS_PER_CALL.get())?, Ok(()));
     }
     let next = has_more.then(|| listing.after.clone());
     listings::put_back(volume.lock().set(set)?, dir, listing, has_more);

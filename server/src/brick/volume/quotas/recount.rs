@@ -2,6 +2,7 @@
 
 use crate::brick::jobs::{Host, Job, JobKind, Step, Task};
 use crate::brick::store::BrickStore;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::usage::RecountStep;
 use crate::brick::store::walker::{Area, Walker};
 use crate::brick::volume::Volume;
@@ -9,7 +10,7 @@ use brickfs_common::ids::SetId;
 use futures::future::BoxFuture;
 use std::time::Duration;
 
-const LISTED_AT_ONCE: usize = if crate::SMALL_LIMITS { 5 } else { 256 };
+const LISTED_AT_ONCE: Limit<usize> = Limit { real: 256, small: 5 };
 const WAIT: Duration = Duration::from_millis(250);
 /// The pause that lets requests have the lock.
 const YIELD: Duration = Duration::from_micros(200);
@@ -90,7 +91,8 @@ impl Task for Recount<'_> {
         self.walk.take_if(|(number, _)| *number != listing);
         let start = || (listing, Walker::new(&path, &[Area::Files, Area::Dirs, Area::Orphans], from));
         let (_, walker) = self.walk.get_or_insert_with(start);
-        let found = walker.step(LISTED_AT_ONCE).map_err(|error| format!("cannot list the brick's files: {error}"))?;
+        let found =
+            walker.step(LISTED_AT_ONCE.get()).map_err(|error| format!("cannot list the brick's files: {error}"))?;
         walker.warm(&found);
         job.count(found.len() as u64, 0);
         job.set_progress(walker.progress());

@@ -3,11 +3,12 @@
 //! Memory is limited by the range of gfids that one walk collects. A brick with more names is walked again for the rest.
 
 use super::mover::Candidate;
+use crate::brick::store::limit::Limit;
 use brickfs_common::ids::Gfid;
 use std::collections::BTreeMap;
 
 /// Most names that are kept at once.
-const NAMES_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 1 << 20 };
+const NAMES_MAX: Limit<usize> = Limit { real: 1 << 20, small: 4 };
 
 /// The files of which the walk has seen some names, but not all.
 #[derive(Default)]
@@ -53,7 +54,7 @@ impl Links {
         }
         self.names += what.places.len();
         self.partial.insert(what.gfid, what);
-        while self.names > NAMES_MAX && self.partial.len() > 1 {
+        while self.names > NAMES_MAX.get() && self.partial.len() > 1 {
             let (gfid, postponed) = self.partial.pop_last()?;
             (self.until, self.names) = (Some(gfid), self.names - postponed.places.len());
         }
@@ -81,7 +82,7 @@ mod tests {
                 let (gfid, places) = (Gfid([file; 16]), vec![Place { parent: [dir; 16], name: vec![file] }]);
                 let what = Candidate { gfid, kind: Kind::File, places, amount: Default::default(), to: SetId(1) };
                 complete.extend(links.add(what, 3).map(|what| (what.gfid.0[0], what.places.len())));
-                assert!(links.names <= NAMES_MAX);
+                assert!(links.names <= NAMES_MAX.get());
             }
             assert!(links.end_walk().is_empty());
         }

@@ -5,6 +5,7 @@ use super::Site;
 use super::inquiry::Totals;
 use super::walk::{Found, Position, Walk};
 use crate::brick::set::Stop;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Walker};
 use brickfs_common::ids::{Gfid, SetId};
 use serde::{Deserialize, Serialize};
@@ -13,7 +14,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Turns of a walk in one page, which keeps a page of long paths within a message.
-const PAGE_TURNS: usize = if crate::SMALL_LIMITS { 3 } else { 32 };
+const PAGE_TURNS: Limit<usize> = Limit { real: 32, small: 3 };
 /// On a slow disk a page ends after this time, long before the asker gives up.
 const PAGE_TIME: Duration = Duration::from_secs(1);
 /// Most walks that are kept for one set, and for how long.
@@ -95,7 +96,7 @@ impl Paged {
 /// Ends when a page has had its share of work.
 pub fn turns() -> impl Iterator<Item = usize> {
     let start = Instant::now();
-    (0..PAGE_TURNS).take_while(move |_| start.elapsed() < PAGE_TIME)
+    (0..PAGE_TURNS.get()).take_while(move |_| start.elapsed() < PAGE_TIME)
 }
 
 /// The `answer` to a page of the names that are homed on the set, which may be empty, and where the next page starts.

@@ -106,7 +106,7 @@ pub async fn ask_parts(volume: &Volume, set: SetId, after: Option<Gfid>) -> Resu
 
 pub(super) fn parts_page(site: Site<'_>, after: Option<Gfid>) -> Result<Reply, Stop> {
     let mut paged = Paged::take(site, &[Area::Orphans], after.map_or(Cursor::START, Cursor::at))?;
-    let (map, mut parts, mut turns) = (site.map(), Vec::new(), pages::turns().flat_map(|_| 0..AT_ONCE));
+    let (map, mut parts, mut turns) = (site.map(), Vec::new(), pages::turns().flat_map(|_| 0..AT_ONCE.get()));
     // An empty page would mean the end.
     while !paged.walk.is_over() && (parts.is_empty() || turns.next().is_some()) {
         let Some((gfid, _)) = paged.walk.object(site)? else { continue };

@@ -15,6 +15,7 @@ use crate::brick::records::handover::{Arrival, HandoverStep};
 use crate::brick::set::admission::transit::Withheld;
 use crate::brick::set::transactions::{handover, participant, power_loss};
 use crate::brick::set::{SetEngine, Stop};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::Area;
 use crate::brick::volume::namespace::transaction;
 use brickfs_common::attr::{Kind, Timestamp};
@@ -26,9 +27,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Most bytes of names in one record. In the simulators that is two names, so that their files need several records.
-const NAMES_BYTES_MAX: usize = if crate::SMALL_LIMITS { 500 } else { RECORD_BYTES_MAX };
+const NAMES_BYTES_MAX: Limit<usize> = Limit { real: RECORD_BYTES_MAX, small: 500 };
 /// Names in one `Order`. Other calls to the set wait while it is applied.
-const NAMES_AT_ONCE: usize = if crate::SMALL_LIMITS { 2 } else { 256 };
+const NAMES_AT_ONCE: Limit<usize> = Limit { real: 256, small: 2 };
 const NAME_MAX: usize = 255;
 
 /// What a set is to do with some names.
@@ -66,14 +67,14 @@ fn record_bytes(length: usize) -> usize {
 
 /// The names that the records of a handover list, and the others.
 pub fn split(places: &[Place]) -> (&[Place], &[Place]) {
-    let records = groups(places, NAMES_BYTES_MAX, |place| record_bytes(place.name.len()));
+    let records = groups(places, NAMES_BYTES_MAX.get(), |place| record_bytes(place.name.len()));
     places.split_at(records.first().map_or(0, |first| first.len()))
 }
 
 /// Whether a file has names on its source that its commit does not list.
 pub fn is_due(engine: &mut SetEngine, gfid: &Gfid, arrival: &Arrival) -> Result<bool, Stop> {
     let listed: usize = arrival.places.iter().map(|place| record_bytes(place.name.len())).sum();
-    if arrival.kind == Kind::Directory || listed + record_bytes(NAME_MAX) <= NAMES_BYTES_MAX {
+    if arrival.kind == Kind::Directory || listed + record_bytes(NAME_MAX) <= NAMES_BYTES_MAX.get() {
         return Ok(false);
     }
     match engine.store().link_count(gfid) {
@@ -140,7 +141,7 @@ async fn flush_all(site: Site<'_>, sets: &BTreeSet<SetId>) -> Result<Vec<u64>, S
 }
 
 async fn send(site: Site<'_>, set: SetId, all: Order) -> Result<(), Stop> {
-    for places in all.places.chunks(NAMES_AT_ONCE) {
+    for places in all.places.chunks(NAMES_AT_ONCE.get()) {
         deliver(site.volume, set, Call::Relink(Order { places: places.to_vec(), ..all })).await?;
     }
     Ok(())

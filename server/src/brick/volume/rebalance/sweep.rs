@@ -13,6 +13,7 @@ use crate::brick::jobs::{Job, Step, Task};
 use crate::brick::records::effect::{Claim, Old, Place};
 use crate::brick::records::handover::HandoverStep;
 use crate::brick::set::Stop;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::Area;
 use crate::brick::volume::checkpoints::Checkpoints;
 use crate::brick::volume::{PeerCall, PeerReply};
@@ -24,7 +25,7 @@ use futures::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
 
 /// Claims that are on their way at once.
-const CLAIMS_AT_ONCE: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
+const CLAIMS_AT_ONCE: Limit<usize> = Limit { real: 64, small: 4 };
 
 /// A name whose dentry set has changed.
 #[derive(Clone)]
@@ -88,7 +89,7 @@ impl<'a> Sweep<'a> {
     async fn turn(&mut self, job: &Job) -> Result<Step, Stop> {
         let is_at_end = self.walk.is_over() && matches!(self.stage, Stage::Names);
         let needs_checkpoint = self.lives.is_empty() || self.checkpoints.is_due() || is_at_end;
-        if needs_checkpoint || self.untold.len() >= CLAIMS_AT_ONCE {
+        if needs_checkpoint || self.untold.len() >= CLAIMS_AT_ONCE.get() {
             self.tell_owners().await?;
         }
         if needs_checkpoint {

@@ -6,6 +6,7 @@ use crate::brick::records::effect::Place;
 use crate::brick::records::meta::Meta;
 use crate::brick::set::Stop;
 use crate::brick::store::BrickStore;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{self, Area, Names, SortedNames, Walker};
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_TEXT_MAX_BYTES};
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
 /// The objects or names that one turn reads.
-pub const AT_ONCE: usize = if crate::SMALL_LIMITS { 4 } else { 32 };
+pub const AT_ONCE: Limit<usize> = Limit { real: 32, small: 4 };
 /// Most directories that a path is shown with.
 const SHOWN_DEPTH_MAX: usize = 64;
 
@@ -91,7 +92,7 @@ impl Walk {
                 Some(walker) => walker,
                 none => none.insert(site.with(|engine, _| Ok(Walker::new(engine.disk().path(), self.areas, from)))?),
             };
-            let objects = walker.step(AT_ONCE)?;
+            let objects = walker.step(AT_ONCE.get())?;
             walker.warm(&objects);
             self.objects = objects.into();
         }
@@ -114,7 +115,7 @@ impl Walk {
             ),
             none => none.insert(list(site, dir, after)?),
         };
-        let names = listing.step(AT_ONCE)?;
+        let names = listing.step(AT_ONCE.get())?;
         if names.is_none() {
             self.advance();
         }

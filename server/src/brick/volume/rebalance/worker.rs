@@ -323,7 +323,7 @@ impl Pass {
     }
 
     fn scan_objects(&mut self, site: Site<'_>, map: &VolumeMap, is_leaving: bool) -> Result<usize, Stop> {
-        for count in 0..AT_ONCE {
+        for count in 0..AT_ONCE.get() {
             match self.walk.object(site)? {
                 Some((gfid, _)) if self.scan == Scan::Handles => self.see_handle(site, map, gfid)?,
                 Some((gfid, _)) => self.see_orphan(site, map, gfid, is_leaving)?,
@@ -331,7 +331,7 @@ impl Pass {
             }
             self.walk.advance();
         }
-        Ok(AT_ONCE)
+        Ok(AT_ONCE.get())
     }
 
     fn see_name(

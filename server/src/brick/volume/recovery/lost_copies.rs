@@ -3,6 +3,7 @@
 
 use crate::brick::records::effect::TouchedAt;
 use crate::brick::set::Stop;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Found, Walker};
 use crate::brick::volume::namespace::directories;
 use crate::brick::volume::rebalance::Site;
@@ -12,9 +13,9 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 
 /// Most directories that are read for one page: a few seconds on a slow disk.
-const PAGE_DIRS_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 128 };
+const PAGE_DIRS_MAX: Limit<usize> = Limit { real: 128, small: 4 };
 /// A page also ends once this many objects have been listed for it.
-const PAGE_HANDLES_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 8_192 };
+const PAGE_HANDLES_MAX: Limit<usize> = Limit { real: 8_192, small: 16 };
 
 /// Corrects a page of the subdirectory counts that `home`, or else the next other set, holds for this one. Returns how many
 /// were wrong, and where to go on.
@@ -79,8 +80,8 @@ fn own_count(volume: &Volume, set: SetId, dir: &Gfid) -> Result<Option<u32>, Sto
 /// Answers `Call::SubdirCounts`.
 pub fn counts_page(site: Site<'_>, of: SetId, from: Gfid) -> Result<Reply, Stop> {
     let (mut walker, mut counts, mut dirs_read, mut listed) = (walker(site, from)?, Vec::new(), 0, 0);
-    while walker.position().is_some() && dirs_read < PAGE_DIRS_MAX && listed < PAGE_HANDLES_MAX {
-        let mut dirs = walker.step(PAGE_DIRS_MAX - dirs_read)?;
+    while walker.position().is_some() && dirs_read < PAGE_DIRS_MAX.get() && listed < PAGE_HANDLES_MAX.get() {
+        let mut dirs = walker.step(PAGE_DIRS_MAX.get() - dirs_read)?;
         listed += dirs.len();
         dirs.retain(|found| found.area == Area::Dirs && found.gfid != Gfid::ROOT);
         dirs_read += dirs.len();

@@ -167,7 +167,7 @@ impl DirVisit {
 
     async fn mend_names(&mut self, Site { volume, set }: Site<'_>, pass: &mut Check) -> Result<(), Stop> {
         let Some(listing) = &mut self.names else { return Ok(()) };
-        let Some(names) = listing.step(AT_ONCE)? else {
+        let Some(names) = listing.step(AT_ONCE.get())? else {
             self.names = None;
             return Ok(());
         };
@@ -196,7 +196,7 @@ impl DirVisit {
             none => none
                 .insert((site.with(|engine, _| SubdirCount::begin(engine, dir))?, walk::list(site, dir, Vec::new())?)),
         };
-        if let Some(names) = listing.step(AT_ONCE)? {
+        if let Some(names) = listing.step(AT_ONCE.get())? {
             listing.warm(&names);
             return names
                 .into_iter()

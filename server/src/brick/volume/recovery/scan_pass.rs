@@ -5,6 +5,7 @@ use super::lost_copies;
 use super::scan::{self, Check, DirVisit, Thing};
 use crate::brick::records::keys::keys_of;
 use crate::brick::set::Stop;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Walker};
 use crate::brick::volume::checkpoints::Checkpoints;
 use crate::brick::volume::rebalance::walk::{Position, Walk};
@@ -16,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 
 /// Most things that are checked again by themselves. With more, the whole pass is repeated.
-const LEFT_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 4_096 };
+const LEFT_MAX: Limit<usize> = Limit { real: 4_096, small: 16 };
 /// The room for them in a saved position, which shares one block of ext4 with the root's other attributes.
-const SAVED_LEFT_BYTES: usize = if crate::SMALL_LIMITS { 60 } else { 600 };
+const SAVED_LEFT_BYTES: Limit<usize> = Limit { real: 600, small: 60 };
 /// The last effects before a restart whose objects are checked again.
 const LAST_EFFECTS: usize = 8;
 
@@ -158,7 +159,7 @@ impl<'a> SetScan<'a> {
 
     /// Checks one object or a few names, and returns how many. After an error it can be called again.
     pub async fn turn(&mut self) -> Result<usize, Stop> {
-        if self.unanswered >= LEFT_MAX / 2 {
+        if self.unanswered >= LEFT_MAX.get() / 2 {
             // Walking on while a set is down would waste the whole pass.
             for set in live_sets(self.site.volume) {
                 self.site.volume.peer(set, PeerCall::GetAttr { gfid: Walker::START }).await?;
@@ -221,8 +222,8 @@ impl<'a> SetScan<'a> {
         progress.has_repaired |= check.repairs > 0;
         progress.is_incomplete |= check.needs_pass;
         for thing in check.left {
-            progress.is_incomplete |= progress.left.len() >= LEFT_MAX;
-            progress.left.extend((progress.left.len() < LEFT_MAX).then_some(thing));
+            progress.is_incomplete |= progress.left.len() >= LEFT_MAX.get();
+            progress.left.extend((progress.left.len() < LEFT_MAX.get()).then_some(thing));
         }
     }
 
@@ -238,13 +239,13 @@ impl<'a> SetScan<'a> {
             position.after = visit.last_name().to_vec();
         }
         progress.left.extend(self.retries.iter().cloned());
-        if !postcard::to_allocvec(&progress.left).is_ok_and(|left| left.len() <= SAVED_LEFT_BYTES) {
+        if !postcard::to_allocvec(&progress.left).is_ok_and(|left| left.len() <= SAVED_LEFT_BYTES.get()) {
             (progress.left, progress.is_incomplete) = (BTreeSet::new(), true);
         }
         checkpoints.save(self.site, self.life, &(progress, position));
         // What was held is free by now, and must not pile up. A directory can take too long to be tried each time.
         let is_small = |thing: &&Thing| !matches!(thing, Thing::Dir(_) | Thing::Count(_));
-        let again: Vec<Thing> = self.progress.left.iter().filter(is_small).take(LEFT_MAX / 16).cloned().collect();
+        let again: Vec<Thing> = self.progress.left.iter().filter(is_small).take(LEFT_MAX.get() / 16).cloned().collect();
         self.progress.left.retain(|thing| !again.contains(thing));
         self.retries.extend(again);
     }

@@ -14,6 +14,7 @@ use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::checksums::Checksums;
 use crate::brick::store::format::BrickIdentity;
 use crate::brick::store::images::{self, btrfs, stubs};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::btrfs_space::unshare_ballast;
 use crate::brick::store::posix::copies::clone::{Source, TreeClone};
 use crate::brick::store::{BrickStore, fs};
@@ -32,7 +33,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Most steps, and the longest time, between two looks at the orders.
-const STEPS_AT_ONCE: usize = if crate::SMALL_LIMITS { 64 } else { 1024 };
+const STEPS_AT_ONCE: Limit<usize> = Limit { real: 1024, small: 64 };
 const TIME_AT_ONCE: Duration = Duration::from_millis(50);
 /// The free space is checked whenever so many objects, or bytes, have been copied.
 const OBJECTS_PER_CHECK: u64 = 32;
@@ -283,7 +284,7 @@ impl Imaging {
     fn take_steps(&self, clone: &mut TreeClone) -> Made<bool> {
         self.check_space()?;
         let (mut source, begun, mut unchecked) = (self.site.clone(), Instant::now(), (0, 0));
-        for _ in (0..STEPS_AT_ONCE).take_while(|_| begun.elapsed() < TIME_AT_ONCE) {
+        for _ in (0..STEPS_AT_ONCE.get()).take_while(|_| begun.elapsed() < TIME_AT_ONCE) {
             match clone.step(&mut source) {
                 Ok(true) => {}
                 Ok(false) => return Ok(false),

@@ -3,6 +3,7 @@
 
 use crate::brick::jobs::{Host, Job, JobKind, Step, Task};
 use crate::brick::store::BrickStore;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Found, Walker};
 use crate::brick::volume::Volume;
 use brickfs_common::ids::{Gfid, SetId};
@@ -10,7 +11,7 @@ use brickfs_common::snapshot::split_name;
 use futures::future::BoxFuture;
 use std::time::Duration;
 
-const PARTS_PER_STEP: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
+const PARTS_PER_STEP: Limit<usize> = Limit { real: 64, small: 4 };
 
 /// A brick whose jobs run for as long as it is open.
 pub(super) struct Brick(pub Volume, pub SetId);
@@ -63,7 +64,7 @@ struct Filing<'a> {
 
 impl Task for Filing<'_> {
     async fn step(&mut self, job: &Job) -> Result<Step, String> {
-        let parts = self.brick.with(|store| store.unfiled_parts(self.after, PARTS_PER_STEP)).unwrap_or_default();
+        let parts = self.brick.with(|store| store.unfiled_parts(self.after, PARTS_PER_STEP.get())).unwrap_or_default();
         for &gfid in &parts {
             self.walker.warm(&[Found { gfid, area: Area::Orphans }]);
             let filed = self.brick.with(|store| store.file_part(&gfid)).unwrap_or(Ok(false));

@@ -17,10 +17,11 @@ pub(super) mod space;
 use super::Replica;
 use super::shard::ShardState;
 use crate::brick::set::SetEngine;
+use crate::brick::store::limit::Limit;
 use brickfs_common::ids::{BrickId, SetId};
 use brickfs_common::replicate::full_heal::Limits;
 
-pub(super) const LIMITS: Limits = if crate::SMALL_LIMITS { Limits::SMALL } else { Limits::REAL };
+pub(super) const LIMITS: Limit<Limits> = Limit { real: Limits::REAL, small: Limits::SMALL };
 
 /// What is under way on one brick, as a source or as a target.
 #[derive(Default)]

@@ -8,6 +8,7 @@ use super::reads::Hashing;
 use crate::brick::records::effect::Note;
 use crate::brick::set::SetEngine;
 use crate::brick::store::BrickStore;
+use crate::brick::store::limit::Limit;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::replicate::key::{Key, KeySet, TO_END};
@@ -16,7 +17,7 @@ use bytes::Bytes;
 use std::slice::from_ref;
 
 /// A state of this size is hardly larger than its digests. Most simulated files have only a few bytes.
-const SMALL_BYTES: usize = if crate::SMALL_LIMITS { 20 } else { 128 };
+const SMALL_BYTES: Limit<usize> = Limit { real: 128, small: 20 };
 
 /// On the primary: sends the state of a key, or returns the work that offers it.
 pub fn send_or_offer(engine: &mut SetEngine, heal: Heal, key: &Key) -> Option<Hashing> {
@@ -24,7 +25,7 @@ pub fn send_or_offer(engine: &mut SetEngine, heal: Heal, key: &Key) -> Option<Ha
     let (key, content) =
         heal::read(engine, heal, key).map_err(|error| heal::fail_read(engine, heal, key, error)).ok()?;
     let replica = engine.replica_mut()?;
-    let offers = replica.member.offers_first((stream, peer), position, content.len() <= SMALL_BYTES);
+    let offers = replica.member.offers_first((stream, peer), position, content.len() <= SMALL_BYTES.get());
     replica.member.heal_sent(replica.now_ms(), (stream, peer), position, Some(&key));
     replica.catch_up.jobs.count(peer, &key, content.len());
     if !offers {

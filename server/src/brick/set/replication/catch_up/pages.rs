@@ -49,8 +49,8 @@ impl Lister {
     fn page(&mut self, open: OpenDirectory<'_>) -> Result<Page, Errno> {
         let (request, mut found) = (self.expected.clone(), Vec::new());
         let end = if request.from < Cursor::NAMES { Cursor::NAMES } else { Cursor::End };
-        for _ in 0..4 * LIMITS.page {
-            match LIMITS.page - found.len() {
+        for _ in 0..4 * LIMITS.get().page {
+            match LIMITS.get().page - found.len() {
                 room if room == 0 || self.expected.from == end => break,
                 room if end == Cursor::End => found.extend(self.names(room, open)?),
                 room => {

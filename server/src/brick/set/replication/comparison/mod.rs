@@ -11,6 +11,7 @@ pub(super) mod paths;
 use super::inspect::Brick;
 use crate::brick::jobs::{Job, JobKind, Jobs};
 use crate::brick::set::Stop;
+use crate::brick::store::limit::Limit;
 use brickfs_common::heal::portion::Digests;
 use brickfs_common::heal::position::Position;
 pub use messages::{Ask, Purpose, Reply, SessionId};
@@ -24,7 +25,7 @@ const SESSIONS_MAX: usize = 8;
 /// A session that gets no step for this long is dropped.
 const IDLE_MAX: Duration = Duration::from_secs(90);
 /// The work of one step, in units of about one disk seek.
-const EFFORT_MAX: u64 = if crate::SMALL_LIMITS { 64 } else { 1_024 };
+const EFFORT_MAX: Limit<u64> = Limit { real: 1_024, small: 64 };
 /// A walk also ends its step after this time, because the budget cannot make up for long steps.
 const STEP_TIME: Duration = Duration::from_millis(250);
 /// What one step of the `Walker` counts as.

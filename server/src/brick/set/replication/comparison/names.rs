@@ -3,6 +3,7 @@
 use super::{Brick, Reply};
 use crate::brick::set::Stop;
 use crate::brick::store::heal::OpenDir;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Found, Names, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -10,7 +11,7 @@ use brickfs_common::name::Name;
 use brickfs_common::replicate::key::Key;
 
 /// A name costs two seeks: one for its inode, and one for its handle.
-const PAGE_NAMES: usize = if crate::SMALL_LIMITS { 32 } else { 128 };
+const PAGE_NAMES: Limit<usize> = Limit { real: 128, small: 32 };
 
 type Page = Vec<Vec<u8>>;
 
@@ -46,13 +47,13 @@ pub(super) fn list(brick: &mut impl Brick, kept: &mut Option<Listing>, dir: Gfid
         Some(listing) if listing.number + 1 == number => listing.names,
         _ => return Ok(Reply::Lost),
     };
-    let page = names.step(PAGE_NAMES)?.unwrap_or_default();
+    let page = names.step(PAGE_NAMES.get())?.unwrap_or_default();
     Ok(Reply::Names(kept.insert(Listing { dir, names, number, page }).page.clone()))
 }
 
 /// Validates a page from another node.
 pub(super) fn checked(names: Page) -> Result<Page, Errno> {
-    let is_valid = names.len() <= PAGE_NAMES && names.iter().all(|name| Name::new(name.clone()).is_ok());
+    let is_valid = names.len() <= PAGE_NAMES.get() && names.iter().all(|name| Name::new(name.clone()).is_ok());
     is_valid.then_some(names).ok_or(Errno::EINVAL)
 }
 

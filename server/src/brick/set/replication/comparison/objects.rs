@@ -5,6 +5,7 @@ use crate::brick::jobs::Job;
 use crate::brick::set::Stop;
 use crate::brick::store::checksums::Checksums;
 use crate::brick::store::heal::{OpenDir, Scanner};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Found, Names, Walker};
 use brickfs_common::attr::Kind;
 use brickfs_common::heal::portion::{Inside, Item, Portion};
@@ -15,13 +16,13 @@ use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_128;
 
 /// Most objects in a portion.
-pub const PORTION_OBJECTS: usize = if crate::SMALL_LIMITS { 16 } else { 256 };
+pub const PORTION_OBJECTS: Limit<usize> = Limit { real: 256, small: 16 };
 /// Objects that are read ahead together, and then digested under the lock.
 const GROUP_OBJECTS: usize = 16;
 /// A directory with more names is compared in pages.
-const SMALL_DIR_NAMES: usize = if crate::SMALL_LIMITS { 16 } else { 128 };
+const SMALL_DIR_NAMES: Limit<usize> = Limit { real: 128, small: 16 };
 /// The checksums of a larger file are compared in spans.
-const SMALL_STORED_BYTES: u64 = if crate::SMALL_LIMITS { 1 << 20 } else { 64 << 20 };
+const SMALL_STORED_BYTES: Limit<u64> = Limit { real: 64 << 20, small: 1 << 20 };
 /// The data that counts as one unit of effort if it is read, and if only its checksums are.
 const EFFORT_BYTES: u64 = 32 << 10;
 const EFFORT_STORED_BYTES: u64 = 2 << 20;
@@ -48,7 +49,7 @@ struct Work {
 
 impl Work {
     fn is_enough(&self) -> bool {
-        self.effort >= EFFORT_MAX || self.effort > 0 && self.begun.elapsed() > STEP_TIME
+        self.effort >= EFFORT_MAX.get() || self.effort > 0 && self.begun.elapsed() > STEP_TIME
     }
 }
 
@@ -89,9 +90,9 @@ impl Objects {
         self.digested.retain(|item| item.gfid >= from);
         let (checksums, kept) = (brick.with(|store| store.checksums().clone())?, self.digested.len());
         let mut work = Work { scanner: brick.scanner()?, checksums, effort: 0, bytes: 0, begun: Instant::now() };
-        while self.until().is_some() && self.digested.len() < PORTION_OBJECTS && !work.is_enough() {
+        while self.until().is_some() && self.digested.len() < PORTION_OBJECTS.get() && !work.is_enough() {
             if self.listed.is_empty() {
-                self.listed = self.walker.step(PORTION_OBJECTS)?.into();
+                self.listed = self.walker.step(PORTION_OBJECTS.get())?.into();
                 work.effort += WALK_EFFORT;
             } else {
                 self.digest_group(brick, &mut work)?;
@@ -105,7 +106,7 @@ impl Objects {
     }
 
     fn digest_group(&mut self, brick: &mut impl Brick, work: &mut Work) -> Result<(), Stop> {
-        let count = GROUP_OBJECTS.min(PORTION_OBJECTS - self.digested.len());
+        let count = GROUP_OBJECTS.min(PORTION_OBJECTS.get() - self.digested.len());
         let group: Vec<Found> = self.listed.iter().take(count).copied().collect();
         self.walker.warm(&group);
         let outlines = brick.each(&group, |store, it| store.outline(&it.gfid))?;
@@ -119,7 +120,7 @@ impl Objects {
             self.digested.push_back(Item { gfid, object, inside });
             self.listed.pop_front();
             work.effort += 1;
-            if work.effort >= EFFORT_MAX || matches!(inside, Inside::Names(_)) && work.is_enough() {
+            if work.effort >= EFFORT_MAX.get() || matches!(inside, Inside::Names(_)) && work.is_enough() {
                 break;
             }
         }
@@ -129,7 +130,7 @@ impl Objects {
     fn data(&self, work: &mut Work, gfid: &Gfid) -> Result<Inside, Stop> {
         let (inside, bytes) = match self.is_stored.then(|| work.checksums.expected_size(gfid).unwrap_or(0)) {
             None => work.scanner.data_of(gfid)?,
-            Some(size) if size > SMALL_STORED_BYTES && !self.is_unbounded => (Inside::ManyData, 0),
+            Some(size) if size > SMALL_STORED_BYTES.get() && !self.is_unbounded => (Inside::ManyData, 0),
             Some(size) => (work.checksums.digest(gfid).map_or(Inside::ManyData, Inside::Data), size),
         };
         work.effort += bytes.div_ceil(if self.is_stored { EFFORT_STORED_BYTES } else { EFFORT_BYTES });
@@ -140,12 +141,12 @@ impl Objects {
     /// `None` if there are no names. The digest does not depend on their order.
     fn names(&self, brick: &mut impl Brick, work: &mut Work, gfid: Gfid, dir: OpenDir) -> Result<Option<Inside>, Stop> {
         let mut listing = Names::new(gfid, dir).with_claims(&brick.path()?);
-        let Some(mut names) = listing.step(SMALL_DIR_NAMES + 1)? else { return Ok(None) };
+        let Some(mut names) = listing.step(SMALL_DIR_NAMES.get() + 1)? else { return Ok(None) };
         let mut count = names.len() as u64;
         work.effort += count;
-        if names.len() > SMALL_DIR_NAMES {
+        if names.len() > SMALL_DIR_NAMES.get() {
             while self.is_unbounded
-                && let Some(more) = listing.step(SMALL_DIR_NAMES)?
+                && let Some(more) = listing.step(SMALL_DIR_NAMES.get())?
             {
                 count += more.len() as u64;
             }

@@ -3,6 +3,7 @@
 use super::{Brick, EFFORT_MAX, STEP_TIME, WALK_EFFORT, names};
 use crate::brick::set::Stop;
 use crate::brick::store::fs::{self, Entries};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Walker};
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
@@ -12,7 +13,7 @@ use std::path::Path;
 use tokio::time::Instant;
 
 /// The directory entries that count as one unit of effort.
-const EFFORT_ENTRIES: usize = if crate::SMALL_LIMITS { 1 } else { 64 };
+const EFFORT_ENTRIES: Limit<usize> = Limit { real: 64, small: 1 };
 /// No program can open a longer path. It also ends the way up through handles that form a cycle.
 const PATH_BYTES_MAX: usize = 4_096;
 
@@ -52,7 +53,7 @@ impl Search {
     /// Returns whether the search has ended. It skips what cannot be listed.
     pub(in super::super) fn step(&mut self, brick: &mut impl Brick) -> Result<bool, Stop> {
         let (mut effort, begun) = (0, Instant::now());
-        while effort < EFFORT_MAX && begun.elapsed() < STEP_TIME {
+        while effort < EFFORT_MAX.get() && begun.elapsed() < STEP_TIME {
             effort += if self.reading.is_some() { 1 } else { WALK_EFFORT };
             if let Some(key) = self.keys.get(self.paths.len()).cloned() {
                 self.look_up(brick, &key)?;
@@ -90,7 +91,7 @@ impl Search {
 
     fn read(&mut self, brick: &mut impl Brick) -> Result<(), Stop> {
         let Some((dir, mut entries)) = self.reading.take() else { return Ok(()) };
-        for _ in 0..EFFORT_ENTRIES {
+        for _ in 0..EFFORT_ENTRIES.get() {
             let Some(Ok(entry)) = entries.next() else { return Ok(()) };
             if self.wanted.contains_key(&entry.inode)
                 && let Some(path) = path_of(brick, dir, &entry.name)?

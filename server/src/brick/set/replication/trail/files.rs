@@ -1,6 +1,7 @@
 //! Stores the trail in `.brickfs/trail`, as extended attributes of empty files (`docs/internals/formats.md`).
 
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::errno;
 use brickfs_common::errno::Errno;
 use brickfs_common::replicate::key::Key;
@@ -11,11 +12,11 @@ use std::sync::Arc;
 const DIRECTORY: &str = "trail";
 const VERSION: u8 = 1;
 /// ext4 keeps all attributes of a file in one block.
-const FILE_BYTES: usize = if crate::SMALL_LIMITS { 1_000 } else { 3_900 };
+const FILE_BYTES: Limit<usize> = Limit { real: 3_900, small: 1_000 };
 /// What a file system needs for an attribute besides its value.
 const OVERHEAD_BYTES: usize = 32;
 /// A record ends with the key that reaches this size. XFS would write a value of over 3 KiB synchronously.
-const RECORD_BYTES: usize = if crate::SMALL_LIMITS { 128 } else { 512 };
+const RECORD_BYTES: Limit<usize> = Limit { real: 512, small: 128 };
 
 /// The file that takes the next record.
 struct OpenFile {
@@ -91,7 +92,7 @@ impl TrailFiles {
     pub fn append(&mut self, mut keys: &[Key]) -> Result<(), Errno> {
         while !keys.is_empty() {
             let mut record = vec![VERSION];
-            while let Some((key, rest)) = keys.split_first().filter(|_| record.len() < RECORD_BYTES) {
+            while let Some((key, rest)) = keys.split_first().filter(|_| record.len() < RECORD_BYTES.get()) {
                 (record, keys) = (postcard::to_extend(key, record).map_err(|_| Errno::EINVAL)?, rest);
             }
             match self.write(&record) {
@@ -105,7 +106,7 @@ impl TrailFiles {
 
     fn write(&mut self, record: &[u8]) -> Result<(), Errno> {
         let needed = record.len() + OVERHEAD_BYTES;
-        let with_room = self.open.take().filter(|open| open.bytes + needed <= FILE_BYTES);
+        let with_room = self.open.take().filter(|open| open.bytes + needed <= FILE_BYTES.get());
         let OpenFile { file, records, bytes } = with_room.map_or_else(|| self.create(), Ok)?;
         fs::fsetxattr(&file, attribute(records), record).map_err(errno)?;
         self.open = Some(OpenFile { file, records: records + 1, bytes: bytes + needed });
@@ -129,7 +130,7 @@ impl TrailFiles {
 
     /// The keys in a file.
     pub fn read(&self, name: &str) -> Result<Vec<Key>, Errno> {
-        let (mut keys, mut buffer) = (Vec::new(), [0; FILE_BYTES]);
+        let (mut keys, mut buffer) = (Vec::new(), vec![0; FILE_BYTES.get()]);
         for number in 0.. {
             let length = match fs::getxattrat(&self.dir, name.as_bytes(), &attribute(number), &mut buffer) {
                 Err(rustix::io::Errno::NODATA) => break,

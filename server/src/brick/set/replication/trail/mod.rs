@@ -19,6 +19,7 @@ mod regions;
 mod tests;
 
 use crate::brick::store::files::Flush;
+use crate::brick::store::limit::Limit;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::{Key, KeySet, SHAPE_OF_TREE, TO_END};
@@ -31,7 +32,7 @@ use std::ops::Range;
 use std::path::Path;
 
 /// Keys that are remembered, so that they are not recorded twice.
-const REMEMBERED_MAX: usize = if crate::SMALL_LIMITS { 16 } else { 1 << 16 };
+const REMEMBERED_MAX: Limit<usize> = Limit { real: 1 << 16, small: 16 };
 /// Barriers for which a generation waits for the mark. A replica that is catching up keeps its mark for hours.
 const AGE_MAX: u32 = 3;
 
@@ -102,7 +103,7 @@ impl Trail {
         if self.current.has_gap {
             return;
         }
-        if self.names_and_objects.len() + self.data.len() >= REMEMBERED_MAX {
+        if self.names_and_objects.len() + self.data.len() >= REMEMBERED_MAX.get() {
             (self.names_and_objects, self.data) = Default::default();
         }
         let new: Vec<Key> = keys.into_iter().filter_map(|key| self.remember(key)).collect();

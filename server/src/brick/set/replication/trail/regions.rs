@@ -12,28 +12,29 @@
 //! generation in which the file has not waited.
 
 use super::ranges::Ranges;
+use crate::brick::store::limit::Limit;
 use brickfs_common::ids::Gfid;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// The smallest region.
-pub const REGION_BYTES: u64 = if crate::SMALL_LIMITS { 512 } else { 1 << 20 };
+pub const REGION_BYTES: Limit<u64> = Limit { real: 1 << 20, small: 512 };
 const DOUBLINGS_MAX: u32 = 40;
 /// The time in each generation (5 s) for commits that larger regions would have avoided.
-const BUDGET_MS: u64 = if crate::SMALL_LIMITS { 10 } else { 100 };
+const BUDGET_MS: Limit<u64> = Limit { real: 100, small: 10 };
 /// So many such commits do not count after a pause. On a slow disk, a few scattered writes would otherwise cover a whole image.
-pub const BURST_COMMITS: u64 = if crate::SMALL_LIMITS { 3 } else { 32 };
+pub const BURST_COMMITS: Limit<u64> = Limit { real: 32, small: 3 };
 const PAUSE_MS: u64 = 10_000;
 /// A commit counts as at least this long, because it also delays other work on the disk.
 const COMMIT_MIN_MS: u64 = 2;
 /// Beyond so many open regions, a renewal no longer splits one.
-const SPLIT_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 1 << 12 };
+const SPLIT_MAX: Limit<usize> = Limit { real: 1 << 12, small: 4 };
 /// So many open regions are forgotten, which costs further commits.
-const OPEN_MAX: usize = if crate::SMALL_LIMITS { 64 } else { 1 << 18 };
+const OPEN_MAX: Limit<usize> = Limit { real: 1 << 18, small: 64 };
 
 /// Rounds a range outwards to whole regions.
 pub fn widen(range: &Range<u64>, doublings: u32) -> Range<u64> {
-    let size = REGION_BYTES << doublings;
+    let size = REGION_BYTES.get() << doublings;
     range.start - range.start % size..range.end.div_ceil(size).saturating_mul(size)
 }
 
@@ -79,7 +80,7 @@ impl Regions {
     }
 
     fn make_room(&mut self) {
-        if self.current.open.len() >= OPEN_MAX {
+        if self.current.open.len() >= OPEN_MAX.get() {
             self.current.open = Ranges::default();
         }
     }
@@ -91,7 +92,7 @@ impl Regions {
     /// Keeps the surroundings of a range open, if only the previous generation has it.
     pub fn renew(&mut self, gfid: Gfid, range: &Range<u64>) -> Option<Range<u64>> {
         let mut region = self.previous.open.around(gfid, range).filter(|_| !self.is_open(gfid, range))?;
-        if self.current.open.len() < SPLIT_MAX {
+        if self.current.open.len() < SPLIT_MAX.get() {
             let wanted = widen(range, self.doublings(gfid));
             region = region.start.max(wanted.start)..region.end.min(wanted.end);
         }
@@ -113,7 +114,7 @@ impl Regions {
         }
         if self.any(|it| it.open.has_file(gfid)) {
             let is_sequential = self.any(|it| it.open.around(gfid, &(range.start..range.start)).is_some());
-            let growth = if is_sequential { 2 } else { u32::from(self.spent_ms >= BUDGET_MS) };
+            let growth = if is_sequential { 2 } else { u32::from(self.spent_ms >= BUDGET_MS.get()) };
             let scale = self.scales.entry(gfid).or_default();
             // Writes that wait together count once.
             if scale.waited_for.replace(self.commits) != Some(self.commits) {
@@ -139,7 +140,7 @@ impl Regions {
             let (commits, last_ms) = self.burst;
             let commits = if since_ms >= last_ms + PAUSE_MS { 1 } else { commits + 1 };
             self.burst = (commits, now_ms);
-            if commits > BURST_COMMITS {
+            if commits > BURST_COMMITS.get() {
                 self.spent_ms += now_ms.saturating_sub(since_ms).max(COMMIT_MIN_MS);
             }
         }

@@ -36,7 +36,7 @@ fn barriers(trail: &mut Trail, count: usize, is_healed: bool) {
 /// Overwrites the start of each of these regions, and counts the commits.
 fn overwrite(trail: &mut Trail, regions: impl IntoIterator<Item = u64>) -> usize {
     let mut commits = 0;
-    for range in regions.into_iter().map(|region| region * REGION_BYTES..region * REGION_BYTES + 1) {
+    for range in regions.into_iter().map(|region| region * REGION_BYTES.get()..region * REGION_BYTES.get() + 1) {
         if !trail.covers(FILE, &range) {
             trail.ask(FILE, &range);
             assert!(trail.begin_commit(0) && !trail.covers(FILE, &range));
@@ -118,7 +118,7 @@ fn regions_shrink_to_what_is_still_written() {
         barriers(&mut trail, 1, true);
         assert_eq!(overwrite(&mut trail, [5]), 0);
     }
-    let region = Key::Data { gfid: FILE, start: 5 * REGION_BYTES, end: 6 * REGION_BYTES };
+    let region = Key::Data { gfid: FILE, start: 5 * REGION_BYTES.get(), end: 6 * REGION_BYTES.get() };
     assert_eq!(open(2).inherited_keys(), Some(vec![region]));
 }
 
@@ -142,7 +142,7 @@ fn a_short_burst_of_scattered_writes_keeps_small_regions_on_a_slow_disk() {
         region.end - region.start
     };
     for start_ms in [0, 60_000, 120_000] {
-        (0..BURST_COMMITS).for_each(|write| assert_eq!(write_at(start_ms + 100 * write), REGION_BYTES));
+        (0..BURST_COMMITS.get()).for_each(|write| assert_eq!(write_at(start_ms + 100 * write), REGION_BYTES.get()));
     }
-    assert_eq!([121_000, 121_100].map(write_at), [REGION_BYTES, 2 * REGION_BYTES]);
+    assert_eq!([121_000, 121_100].map(write_at), [REGION_BYTES.get(), 2 * REGION_BYTES.get()]);
 }

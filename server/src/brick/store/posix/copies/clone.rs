@@ -13,6 +13,7 @@ use crate::brick::store::fs;
 use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::images::reservations::Reservations;
 use crate::brick::store::images::stubs;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::apply::unless;
 use crate::brick::store::posix::{ReadError, handle_path};
 use crate::brick::store::walker::{Area, Names, Walker};
@@ -27,7 +28,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 /// Objects that are listed at once.
-const LISTED_AT_ONCE: usize = if crate::SMALL_LIMITS { 4 } else { 256 };
+const LISTED_AT_ONCE: Limit<usize> = Limit { real: 256, small: 4 };
 /// The time for hashing data of which the source had no checksums. The rest is hashed when the clone is in use.
 const HASH_BUDGET: Duration = Duration::from_millis(500);
 
@@ -206,7 +207,7 @@ impl TreeClone {
                 self.prepend([Task::ListObjects(walk(Area::ALL)), dirs].into_iter());
             }
             Task::ListObjects(mut walker) => {
-                let found = walker.step(LISTED_AT_ONCE)?;
+                let found = walker.step(LISTED_AT_ONCE.get())?;
                 // This bounds the ledger's memory. The last pass must not wait for a checkpoint, and lists nothing.
                 self.keep_up_checksums(Duration::ZERO, Checkpoint::IfLarge);
                 walker.warm(&found);
@@ -215,7 +216,7 @@ impl TreeClone {
                 self.prepend(objects.chain(walker.position().map(|_| Task::ListObjects(walker))));
             }
             Task::ListDirectories(mut walker) => {
-                let found = walker.step(LISTED_AT_ONCE)?;
+                let found = walker.step(LISTED_AT_ONCE.get())?;
                 walker.warm(&found);
                 self.progress = 0.75 + walker.progress() * 0.24;
                 let dirs = found.into_iter().map(|found| Task::OpenDirectory(found.gfid));
@@ -226,7 +227,7 @@ impl TreeClone {
                 self.tasks.push_front(Task::ListNames(gfid, Box::new(names)));
             }
             Task::ListNames(parent, mut listing) => {
-                let Some(names) = listing.step(LISTED_AT_ONCE)? else { return Ok(()) };
+                let Some(names) = listing.step(LISTED_AT_ONCE.get())? else { return Ok(()) };
                 listing.warm(&names);
                 let entries = names.into_iter().map(|name| Task::Copy(Key::Entry { parent, name }));
                 self.prepend(entries.chain([Task::ListNames(parent, listing)]));

@@ -8,6 +8,7 @@ use crate::brick::records::meta::{META_LEN_MAX, META_XATTR, Meta};
 use crate::brick::store::BrickStore as _;
 use crate::brick::store::checksums::Checksums;
 use crate::brick::store::fs::{self, File};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::dirs::limbo_gfid;
 use crate::brick::store::posix::parts;
 use crate::brick::store::posix::ranges::Disk;
@@ -29,9 +30,9 @@ use tokio::time::Instant;
 /// Files up to this are told with their objects, larger ones piece by piece.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
 /// Pieces that are read for one answer: 16 MiB.
-const PIECES_MAX: usize = if crate::SMALL_LIMITS { 4 } else { 64 };
+const PIECES_MAX: Limit<usize> = Limit { real: 64, small: 4 };
 /// Spans whose checksums are read for one answer. They cover 1 GiB.
-const SPANS_MAX: usize = if crate::SMALL_LIMITS { 2 } else { 256 };
+const SPANS_MAX: Limit<usize> = Limit { real: 256, small: 2 };
 /// On a slow disk, either answer ends after this time.
 const ANSWER_TIME: Duration = Duration::from_secs(1);
 
@@ -145,12 +146,14 @@ impl Looker {
 
     /// See `Scanner::pieces`.
     pub fn pieces(&self, gfid: &Gfid, pieces: Range<u64>) -> Result<(Digests<u64>, u64), Errno> {
-        self.digests(gfid, pieces, (PIECE_BYTES, PIECES_MAX), |file, it| self.digest_or_noise(file, (it.start, it.end)))
+        self.digests(gfid, pieces, (PIECE_BYTES, PIECES_MAX.get()), |file, it| {
+            self.digest_or_noise(file, (it.start, it.end))
+        })
     }
 
     /// See `Scanner::spans`.
     pub fn spans(&self, gfid: &Gfid, from: u64, checksums: &Checksums) -> Result<(Digests<u64>, u64), Errno> {
-        self.digests(gfid, from..u64::MAX, (SPAN_PIECES * PIECE_BYTES, SPANS_MAX), |file, range| {
+        self.digests(gfid, from..u64::MAX, (SPAN_PIECES * PIECE_BYTES, SPANS_MAX.get()), |file, range| {
             Ok(checksums.digest_of_range(gfid, range).unwrap_or_else(|| fs::random(file)))
         })
     }

@@ -10,6 +10,7 @@ use crate::brick::store::checksums::{PIECE_BYTES as PAGE_BYTES, objects};
 use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::heal::HealReader;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::ranges::Disk;
 use crate::brick::store::walker::find_dir;
 use brickfs_common::errno::Errno;
@@ -23,7 +24,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 /// The data under one digest, and so the least that a difference costs.
-const CELL_BYTES: u64 = if crate::SMALL_LIMITS { PAGE_BYTES } else { 64 << 10 };
+const CELL_BYTES: Limit<u64> = Limit { real: 64 << 10, small: PAGE_BYTES };
 
 /// Ascending ranges with their digests. Damaged ranges are left out.
 type Offer = Vec<(Range<u64>, [u8; 32])>;
@@ -59,9 +60,14 @@ impl Piece {
 
     /// Divides it into the cells that have data, and the holes between them.
     fn offer(&self) -> Offer {
-        let cells = |extent| range_of(extent).start / CELL_BYTES..=range_of(extent).end.div_ceil(CELL_BYTES);
-        let inner =
-            self.extents.iter().flat_map(cells).map(|cell| cell * CELL_BYTES).filter(|at| self.range.contains(at));
+        let cells =
+            |extent| range_of(extent).start / CELL_BYTES.get()..=range_of(extent).end.div_ceil(CELL_BYTES.get());
+        let inner = self
+            .extents
+            .iter()
+            .flat_map(cells)
+            .map(|cell| cell * CELL_BYTES.get())
+            .filter(|at| self.range.contains(at));
         let bounds: BTreeSet<u64> = inner.chain([self.range.start, self.range.end]).collect();
         let ranges = bounds.iter().zip(bounds.iter().skip(1)).map(|(start, end)| *start..*end);
         ranges.filter_map(|range| self.digest(&range).map(|digest| (range, digest))).collect()

@@ -5,6 +5,7 @@ use crate::brick::jobs::{Job, JobKind, Jobs};
 use crate::brick::store::format::{self, BrickIdentity};
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::images::{self, HEALING_DIR, btrfs};
+use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::copies::transfer::Position;
 use crate::brick::store::posix::copies::transfer::import::{Base, Importer};
 use brickfs_common::attr::Timestamp;
@@ -16,7 +17,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// Each saved position flushes the file system.
-const SAVE_EVERY: Duration = Duration::from_millis(if crate::SMALL_LIMITS { 10 } else { 30_000 });
+const SAVE_EVERY: Limit<Duration> = Limit { real: Duration::from_secs(30), small: Duration::from_millis(10) };
 
 /// See the file's header.
 pub struct Partial {
@@ -99,7 +100,7 @@ impl Partial {
     }
 
     pub fn save_if_due(&mut self) -> anyhow::Result<()> {
-        if self.saved_at.elapsed() < SAVE_EVERY { Ok(()) } else { self.save() }
+        if self.saved_at.elapsed() < SAVE_EVERY.get() { Ok(()) } else { self.save() }
     }
 
     /// Puts the complete image in its place. Returns its damaged ranges.

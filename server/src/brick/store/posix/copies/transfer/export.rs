@@ -10,6 +10,7 @@ use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs::{self, File};
 use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::images::reservations;
+use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Found, Names, SortedNames, Walker};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -23,7 +24,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A batch ends after this many steps or items, at this weight, or after this time.
-const STEPS_MAX: usize = if crate::SMALL_LIMITS { 8 } else { 512 };
+const STEPS_MAX: Limit<usize> = Limit { real: 512, small: 8 };
 const WEIGHT_MAX: usize = 1 << 20;
 const TIME_MAX: Duration = Duration::from_millis(500);
 /// A byte that is sent weighs as much as this many that are hashed, and as the square of it that are unchanged.
@@ -99,7 +100,7 @@ impl Exporter {
         let mut draft = Draft { accepts_damage, base, ..Draft::default() };
         let (sends_data, start, begun) = (!wanted.is_empty(), self.position.clone(), Instant::now());
         let mut has_advanced = false;
-        for _ in 0..STEPS_MAX {
+        for _ in 0..STEPS_MAX.get() {
             let done = if sends_data { self.send(&mut wanted, &mut draft) } else { self.describe(&mut draft) };
             match done {
                 Ok(()) => has_advanced = sends_data || self.position != start,
@@ -108,7 +109,10 @@ impl Exporter {
             }
             draft.accepts_damage &= !has_advanced;
             let is_complete = if sends_data { wanted.is_empty() } else { self.position == Position::End };
-            if is_complete || draft.items.len() >= STEPS_MAX || draft.weight >= WEIGHT_MAX || begun.elapsed() > TIME_MAX
+            if is_complete
+                || draft.items.len() >= STEPS_MAX.get()
+                || draft.weight >= WEIGHT_MAX
+                || begun.elapsed() > TIME_MAX
             {
                 break;
             }
@@ -172,7 +176,9 @@ impl Exporter {
         let start = || Walker::new(&self.store.path, areas, after.unwrap_or(Walker::START));
         let walker = self.ahead.walker.get_or_insert_with(start);
         match walker.position() {
-            Some(_) => self.ahead.found.extend(walker.step(STEPS_MAX)?.into_iter().filter(|it| Some(it.gfid) > after)),
+            Some(_) => {
+                self.ahead.found.extend(walker.step(STEPS_MAX.get())?.into_iter().filter(|it| Some(it.gfid) > after))
+            }
             None => (self.position, self.ahead) = (next, Ahead::default()),
         }
         Ok(())
@@ -200,7 +206,7 @@ impl Exporter {
             Some(listing) => listing,
             None => Names::new(parent, self.store.dir_to_list(&parent)?).with_claims(&self.store.path).sorted(after),
         };
-        match listing.step(STEPS_MAX)? {
+        match listing.step(STEPS_MAX.get())? {
             Some(names) => (self.ahead.names, self.ahead.listing) = (names.into(), Some(listing)),
             None => {
                 draft.add(Item::Closing(parent, self.state_of(parent)?));
@@ -241,7 +247,7 @@ impl Exporter {
         }
         let (extents, end) = self.read(&gfid, at..shared.start, draft)?;
         for Extent { offset, bytes } in extents {
-            let digests = bytes.chunks(CELL_BYTES).map(digest_of).collect();
+            let digests = bytes.chunks(CELL_BYTES.get()).map(digest_of).collect();
             draft.add(Item::Digests(gfid, offset..offset + bytes.len() as u64, digests));
         }
         Ok(end)

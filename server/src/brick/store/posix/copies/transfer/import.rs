@@ -179,7 +179,7 @@ impl Importer {
 
     /// Takes the cells that this brick has already, and notes the others as wanted.
     fn take_equal(&mut self, gfid: Gfid, range: Range<u64>, digests: Vec<Digest>) -> Result<(), Errno> {
-        let bounds = range.clone().step_by(CELL_BYTES).map(|at| at..range.end.min(at + CELL_BYTES as u64));
+        let bounds = range.clone().step_by(CELL_BYTES.get()).map(|at| at..range.end.min(at + CELL_BYTES.get() as u64));
         let mut cells: Vec<Cell> = bounds.zip(digests).collect();
         for version in self.versions(&gfid) {
             let mut runs: Vec<(u64, Vec<u8>)> = Vec::new();

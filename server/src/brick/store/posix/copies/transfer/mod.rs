@@ -19,6 +19,7 @@ pub mod import;
 mod sharing;
 
 use crate::brick::store::checksums::Sum;
+use crate::brick::store::limit::Limit;
 use brickfs_common::ids::Gfid;
 use brickfs_common::replicate::key::Key;
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// The data under one digest.
-const CELL_BYTES: usize = if crate::SMALL_LIMITS { 4 << 10 } else { 64 << 10 };
+const CELL_BYTES: Limit<usize> = Limit { real: 64 << 10, small: 4 << 10 };
 
 /// The ledger's checksums are too short to prove that data is equal.
 type Digest = [u8; 32];
