@@ -11,7 +11,6 @@
 pub mod acl;
 pub mod activity;
 pub mod attr;
-pub mod cache;
 pub mod cluster;
 pub mod errno;
 pub mod file_handles;

@@ -11,6 +11,7 @@
 //! futures need no runtime. `spawn` runs one on the thread that starts it, and then on each thread that wakes it.
 
 mod backend;
+mod cache;
 mod changes;
 mod consistency;
 mod fs;

@@ -12,6 +12,9 @@ use crate::ids::{Gfid, SetId};
 use crate::replicate::position::Position;
 use std::time::{Duration, Instant};
 
+/// How long a read waits for a backup.
+pub const BACKUP_PATIENCE: Duration = Duration::from_secs(1);
+
 /// The longest term: the time for which a mount may use a set's leases after it has sent a request.
 pub const TERM: Duration = Duration::from_secs(1);
 

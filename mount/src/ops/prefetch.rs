@@ -4,6 +4,7 @@
 //! set that is down delays nothing but what needs that set.
 
 use crate::backend::Backend;
+use crate::cache::Cached;
 use crate::fs::Fs;
 use crate::prefetch::{Access, Action, CacheView, Entry, FILE_BYTES_MAX, Fetch};
 use crate::state::Route;
@@ -11,7 +12,6 @@ use crate::tables::Tables;
 use brickfs_client::task::spawn;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::Kind;
-use brickfs_common::cache::Cached;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
 use futures::future::join_all;

@@ -26,7 +26,7 @@ use std::num::NonZeroUsize;
 use std::time::Instant;
 
 /// Larger files are left to the kernel's read-ahead.
-pub const FILE_BYTES_MAX: u64 = brickfs_common::cache::FILE_BYTES_MAX as u64;
+pub const FILE_BYTES_MAX: u64 = crate::cache::FILE_BYTES_MAX as u64;
 /// A rename looks up two names, and is no reason to list a directory.
 const LOOKUPS_BEFORE_LISTING: u32 = 3;
 const READS_BEFORE_FETCHING: u32 = 2;

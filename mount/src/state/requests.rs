@@ -5,6 +5,7 @@
 
 use super::writes::Waiter;
 use super::{Effect, State};
+use crate::cache::{self, Cached, Hit};
 use crate::changes::{self, Origin};
 use crate::promise::{Pending, Promise, promise};
 use crate::tables::appends::LastByte;
@@ -12,7 +13,6 @@ use crate::tables::permit::growth_of;
 use crate::tables::{Asked, contents};
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::Attr;
-use brickfs_common::cache::{self, Cached, Hit};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;

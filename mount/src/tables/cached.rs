@@ -10,7 +10,7 @@
 //! is not the file's any more: it fills the gap with zeros. From then on the file is in doubt, and is dropped after own writes, too.
 
 use super::versions::Version;
-use brickfs_common::cache::LeaseId;
+use crate::cache::LeaseId;
 
 /// What the home of a file has said of it at an open or a lock.
 #[derive(Clone, Copy, Default)]

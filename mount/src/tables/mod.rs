@@ -32,10 +32,10 @@ pub mod versions;
 pub mod vouched;
 pub mod xattr_names;
 
+use crate::cache::{Cache, LeaseId};
 use crate::consistency::Consistency;
 use crate::ledger::marks;
 use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};
-use brickfs_common::cache::{Cache, LeaseId};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
 use cached::KernelSize;

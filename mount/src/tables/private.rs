@@ -4,8 +4,8 @@
 //! Forgetting an object is always safe: requests for it then wait for its queued changes and go to the servers.
 
 use super::xattr_names::{ACCESS_ACL, DEFAULT_ACL};
+use crate::cache::{self, reply_from_attr};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
-use brickfs_common::cache::{self, reply_from_attr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, Making};
 use brickfs_common::ids::Gfid;

@@ -1,8 +1,8 @@
 //! What may be told to the kernel, by name and by number.
 
 use super::*;
+use crate::cache::Cached;
 use brickfs_common::attr::Timestamp;
-use brickfs_common::cache::Cached;
 use brickfs_common::fop::{FopReply, Making};
 use brickfs_common::ids::SetId;
 use brickfs_common::name::Name;

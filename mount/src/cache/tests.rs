@@ -1,12 +1,12 @@
 //! The cache against replies and recalls in chosen orders.
 
 use super::*;
-use crate::attr::SetAttr;
-use crate::errno::Errno;
-use crate::fop::{Answer, DirEntry, Making, RenameFlags};
-use crate::layout::slots::readdir_cookie;
-use crate::leases::Lease;
-use crate::name::Name;
+use brickfs_common::attr::SetAttr;
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, DirEntry, Making, RenameFlags};
+use brickfs_common::layout::slots::readdir_cookie;
+use brickfs_common::leases::Lease;
+use brickfs_common::name::Name;
 use bytes::Bytes;
 
 const SET: SetId = SetId(0);

@@ -2,11 +2,11 @@
 
 use super::bounded::Weigh;
 use super::objects::Held;
-use crate::attr::{Attr, Kind};
-use crate::fop::DirEntry;
-use crate::ids::{Gfid, SetId};
-use crate::layout::slots::readdir_cookie;
-use crate::name::Name;
+use brickfs_common::attr::{Attr, Kind};
+use brickfs_common::fop::DirEntry;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::layout::slots::readdir_cookie;
+use brickfs_common::name::Name;
 use std::collections::BTreeMap;
 use std::time::Instant;
 

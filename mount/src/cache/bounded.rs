@@ -1,6 +1,6 @@
 //! A map by gfid that counts the memory of its values and chooses which one to evict.
 
-use crate::ids::Gfid;
+use brickfs_common::ids::Gfid;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -1,8 +1,8 @@
 //! The mount's own changes. No recall precedes them, so the cache has to know what each one may alter, and which replies
 //! may show the state before it.
 
-use crate::ids::Gfid;
-use crate::name::Name;
+use brickfs_common::ids::Gfid;
+use brickfs_common::name::Name;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

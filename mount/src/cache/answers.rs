@@ -4,12 +4,12 @@ use super::directories::Share;
 use super::objects::{Held, Object};
 use super::own_changes::Subject;
 use super::{AGE_MAX, Cache, Cached, Hit, LeaseId};
-use crate::attr::{Attr, Kind, without_suidgid};
-use crate::errno::Errno;
-use crate::fop::{Answer, Fop, FopReply};
-use crate::ids::{Gfid, SetId};
-use crate::leases::TERM;
-use crate::name::Name;
+use brickfs_common::attr::{Attr, Kind, without_suidgid};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, Fop, FopReply};
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::leases::TERM;
+use brickfs_common::name::Name;
 use std::time::Instant;
 
 /// A reply that is current if the terms of these sets are running.

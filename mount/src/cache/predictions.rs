@@ -2,9 +2,9 @@
 //! the mount can predict its attributes instead of waiting for its own changes.
 
 use super::Cache;
-use crate::attr::Attr;
-use crate::ids::{Gfid, SetId};
-use crate::name::Name;
+use brickfs_common::attr::Attr;
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::name::Name;
 use std::time::Instant;
 
 impl Cache {

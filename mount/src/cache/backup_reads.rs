@@ -8,19 +8,18 @@
 
 use super::own_changes::Subject;
 use super::{Cache, LeaseId};
-use crate::attr::Timestamp;
-use crate::cluster::map::VolumeMap;
-use crate::fop::{Answer, Fop, FopReply, ObjectRef};
-use crate::ids::{Gfid, NodeId, SetId};
-use crate::leases::{FileVersion, TERM};
-use crate::replicate::position::Position;
-use crate::volume_spec::has_replica_reads;
+use brickfs_common::attr::Timestamp;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
+use brickfs_common::ids::{Gfid, NodeId, SetId};
+use brickfs_common::leases::BACKUP_PATIENCE;
+use brickfs_common::leases::{FileVersion, TERM};
+use brickfs_common::replicate::position::Position;
+use brickfs_common::volume_spec::has_replica_reads;
 use bytes::Bytes;
 use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-/// How long a read waits for a backup.
-pub const BACKUP_PATIENCE: Duration = Duration::from_secs(1);
 /// A backup that has taken longer gets no reads for this time.
 const SILENT_PAUSE: Duration = Duration::from_secs(30);
 

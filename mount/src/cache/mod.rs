@@ -30,14 +30,14 @@ mod replies;
 mod tests;
 
 pub use answers::reply_from_attr;
-pub use backup_reads::{BACKUP_PATIENCE, BackupRead};
+pub use backup_reads::BackupRead;
 pub use replies::{FILE_BYTES_MAX, Ticket, changed_names};
 
-use crate::attr::{Attr, Kind};
-use crate::fop::{Fop, FopReply, ObjectRef};
-use crate::ids::{Gfid, NodeId, SetId};
-use crate::leases::{Cause, LeaseEvent, LeaseKey, TERM};
 use bounded::Bounded;
+use brickfs_common::attr::{Attr, Kind};
+use brickfs_common::fop::{Fop, FopReply, ObjectRef};
+use brickfs_common::ids::{Gfid, NodeId, SetId};
+use brickfs_common::leases::{Cause, LeaseEvent, LeaseKey, TERM};
 use directories::Directory;
 use objects::{Held, Object, Objects, Seen};
 use own_changes::{OwnChanges, Subject};

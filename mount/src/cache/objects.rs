@@ -2,11 +2,11 @@
 
 use super::bounded::{Bounded, Weigh};
 use super::own_changes::Subject;
-use crate::attr::{Attr, Kind};
-use crate::errno::Errno;
-use crate::fop::{Answer, Fop};
-use crate::ids::{Gfid, SetId};
-use crate::name::Name;
+use brickfs_common::attr::{Attr, Kind};
+use brickfs_common::errno::Errno;
+use brickfs_common::fop::{Answer, Fop};
+use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::name::Name;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
