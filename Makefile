@@ -278,7 +278,7 @@ bench: root deps tools release
 
 sim:
 	SOAK=1 BRICKFS_SIM_THREADS=$$(nproc) BRICKFS_SIM_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-sim -- --nocapture
-	REPLICATE_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-common --lib replicate::sim::no_history -- --nocapture
+	REPLICATE_SEEDS=$(SIM_SEEDS) $(CARGO) test --profile sim -p brickfs-replication --lib sim::no_history -- --nocapture
 
 # What a fuzzer finds is in fuzz/artifacts, with the command that runs it again; what it learned stays in target/fuzz.
 fuzz: fuzz-tools

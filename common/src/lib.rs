@@ -3,10 +3,7 @@
 //!
 //! Start with `fop` (what a client can ask), `layout` (where a name lives), `namespace` (transactions
 //! between sets), `cluster` (the configuration and its commands) and `membership` (who leads a set, who is in
-//! sync, and for how long) with `replicate` (how its members stay equal)
-//! and `heal` (how they are compared).
-
-#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
+//! sync, and for how long).
 
 pub mod acl;
 pub mod activity;
@@ -15,7 +12,6 @@ pub mod cluster;
 pub mod errno;
 pub mod file_handles;
 pub mod fop;
-pub mod heal;
 pub mod health;
 pub mod ids;
 pub mod jobs;
@@ -29,8 +25,8 @@ pub mod path_window;
 pub mod quota;
 pub mod replicate;
 pub mod scrub;
-#[cfg(test)]
-mod sim;
+#[cfg(any(test, feature = "simulated"))]
+pub mod sim;
 pub mod size_text;
 pub mod snapshot;
 pub mod spelling;

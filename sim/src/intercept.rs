@@ -8,7 +8,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
 use brickfs_common::membership::transition::SetChange;
-use brickfs_common::replicate::message::Message;
+use brickfs_replication::message::Message;
 use brickfs_server::brick::set::Stop;
 use brickfs_server::brick::volume::{PeerCall, PeerReply};
 use std::sync::Mutex;

@@ -25,6 +25,6 @@ pub mod spread;
 pub mod transition;
 
 #[cfg(test)]
-pub(crate) mod sim;
+mod sim;
 #[cfg(test)]
 mod tests;

@@ -1,9 +1,19 @@
-//! What the simulations of this crate share: histories that come from seeds, what happens next in one, random numbers
+//! What the simulations of one set share: histories that come from seeds, what happens next in one, random numbers
 //! and clocks that do not agree. The rules that are checked, and the worlds, are in `membership::sim` and
-//! `replicate::sim`.
+//! the crate `brickfs-replication`.
+
+#![allow(
+    clippy::new_without_default,
+    clippy::should_implement_trait,
+    missing_docs,
+    clippy::unwrap_used,
+    clippy::disallowed_methods,
+    reason = "this is test code"
+)]
 
 pub mod agenda;
 pub mod clock;
+pub mod manager;
 pub mod rng;
 
 use crate::cluster::map::{MemberMap, SetMap};
@@ -17,7 +27,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 pub struct Simulation {
     /// What its environment variables begin with.
     pub prefix: &'static str,
-    /// Where its tests are.
+    /// The arguments of `cargo test` that select its tests.
     pub module: &'static str,
 }
 
@@ -40,11 +50,9 @@ impl Simulation {
     /// Runs one history; an error says what was broken, and how to see it again.
     pub fn run<T>(&self, seed: u64, history: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
         let Simulation { prefix, module } = self;
-        catch_unwind(AssertUnwindSafe(history)).unwrap_or_else(|_| Err("an assertion failed".to_owned())).map_err(|what| {
-            format!(
-                "seed {seed}: {what}\nreplay: {prefix}_SEED={seed} cargo test -p brickfs-common --lib {module} -- --nocapture"
-            )
-        })
+        catch_unwind(AssertUnwindSafe(history)).unwrap_or_else(|_| Err("an assertion failed".to_owned())).map_err(
+            |what| format!("seed {seed}: {what}\nreplay: {prefix}_SEED={seed} cargo test {module} -- --nocapture"),
+        )
     }
 }
 

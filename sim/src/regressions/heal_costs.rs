@@ -3,9 +3,9 @@
 use super::*;
 use brickfs_common::cluster::command::{ChangeSet, Command, SetAt};
 use brickfs_common::jobs::{JobKind, JobStatus};
-use brickfs_common::replicate::full_heal::{Checkpoint, Cursor};
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Offer, ToPrimary};
+use brickfs_replication::full_heal::{Checkpoint, Cursor};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::{Offer, ToPrimary};
 use std::sync::{Arc, Mutex};
 
 const CHUNK: usize = 256 << 10;

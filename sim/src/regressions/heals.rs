@@ -2,8 +2,8 @@
 
 use super::*;
 use brickfs_common::cluster::command::Command;
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::Offer::Names;
+use brickfs_replication::key::Key;
+use brickfs_replication::message::Offer::Names;
 
 /// Sets 0 and 3 share no node. After a blackout, one backup stays in sync and is healed from the scans alone. The other
 /// drops out and is compared in full, which is why two replicas would hide these bugs.

@@ -11,7 +11,7 @@ mod restarts;
 use super::manager::BLOCK_BYTES;
 use super::script::*;
 use brickfs_common::membership::transition::SetChange;
-use brickfs_common::replicate::message::{Message, ToMember};
+use brickfs_replication::message::{Message, ToMember};
 use brickfs_server::brick::lifecycle::upkeep;
 use brickfs_server::brick::records::effect::{Effect, Note, Step};
 use brickfs_server::brick::volume::stripes::pieces::Action;

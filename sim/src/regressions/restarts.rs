@@ -2,7 +2,7 @@
 
 use super::*;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use brickfs_server::brick::records::handover::HandoverStep;
 use brickfs_server::brick::set::SetEngine;
 use brickfs_server::brick::set::admission::rules;

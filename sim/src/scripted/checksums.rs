@@ -2,8 +2,8 @@
 
 use super::support::*;
 use crate::disk::content::Corruption::{BadSector, FlippedByte};
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Message, ToPrimary};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::{Message, ToPrimary};
 use brickfs_server::brick::set::replication::ordered_query;
 use brickfs_server::brick::store::checksums::Checkpoint;
 use std::sync::Arc;

@@ -4,7 +4,7 @@ use crate::manager;
 use crate::script::*;
 use brickfs_common::cluster::command::{ChangeSet, Command, SetAt};
 use brickfs_common::membership::transition::SetChange;
-use brickfs_common::replicate::message::{Message, ToMember};
+use brickfs_replication::message::{Message, ToMember};
 
 /// Renames an object of set 0 onto one of set 1. The coordinator's replicas then lose power. False if they lost nothing.
 fn interrupt_rename(fop: fn(Entry, Entry) -> Fop, name_set: u16, kept: Kept) -> bool {

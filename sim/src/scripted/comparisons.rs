@@ -1,9 +1,9 @@
 //! The steps of a comparison are bounded, and their cost per name, object and byte does not grow with the brick.
 
 use super::support::*;
-use brickfs_common::heal::portion::{compare_digests, compare_portions};
 use brickfs_common::jobs::{JobKind, JobStatus};
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::heal::portion::{compare_digests, compare_portions};
+use brickfs_replication::key::Key;
 use brickfs_server::brick::set::Stop;
 use brickfs_server::brick::set::replication::comparison::{Ask, Purpose, Reply, SessionId};
 use brickfs_server::brick::set::replication::inspect::{Answer, Question, answer_heal};

@@ -5,7 +5,7 @@ use crate::disk::brick_path;
 use crate::script::*;
 use brickfs_common::health::Cause;
 use brickfs_common::membership::left::LeftReason;
-use brickfs_common::replicate::message::Message;
+use brickfs_replication::message::Message;
 use brickfs_server::brick::store::fs;
 use brickfs_server::brick::store::posix::handle_path;
 use rustix::fs::{Mode, OFlags};

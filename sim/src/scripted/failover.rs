@@ -1,7 +1,7 @@
 //! A replica set loses its primary at a chosen moment.
 
 use crate::script::*;
-use brickfs_common::replicate::message::Message;
+use brickfs_replication::message::Message;
 
 #[test] // R1, R6
 fn a_call_whose_reply_is_lost_has_its_result_at_the_next_primary() {

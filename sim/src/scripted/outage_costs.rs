@@ -3,8 +3,8 @@
 use super::support::*;
 use crate::disk::Counts;
 use brickfs_common::cluster::command::Command;
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Message, Offer, ToMember};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::{Message, Offer, ToMember};
 
 const BLOCK: u64 = 64 << 10;
 

@@ -3,8 +3,8 @@
 use super::support::*;
 use crate::disk::Failure;
 use crate::disk::content::Corruption::{self, BadSector, FlippedByte};
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::{Message, ToMember, ToPrimary};
 use std::sync::atomic::Ordering;
 
 const GOOD: [u8; 3 * 4096] = [7; 3 * 4096];

@@ -127,7 +127,7 @@ fn a_brick_without_replicas_names_its_files() {
     use brickfs_server::brick::set::replication::inspect::{Answer, Question, answer_heal};
     with_file(|stage, file| {
         let (volume, brick) = (stage.process(0).server().unwrap().volume, stage.map().sets[0].primary);
-        let question = Question::Paths(vec![brickfs_common::replicate::key::Key::Object { gfid: file.gfid }]);
+        let question = Question::Paths(vec![brickfs_replication::key::Key::Object { gfid: file.gfid }]);
         let answer = answer_heal(&volume, file.home, brick, question).ok();
         assert_eq!(answer, Some(Answer::Paths(vec![Some("/file".to_owned())])));
     });

@@ -4,7 +4,7 @@ use super::support::*;
 use crate::cluster::lock;
 use crate::intercept::Tamper;
 use crate::mistakes::Mistake;
-use brickfs_common::replicate::message::{Message, ToMember};
+use brickfs_replication::message::{Message, ToMember};
 
 const DATA: &[u8] = b"synced";
 

@@ -2,13 +2,14 @@
 //! A write is applied by the primary and sent to the others; it is acknowledged when all have it (R1).
 
 use super::message::{Message, Stream, To, Writes};
-use super::{LEASE, SILENT_MS, Sabotage};
+use super::{LEASE, Sabotage};
 use crate::cluster::map::SetMap;
 use crate::ids::BrickId;
 use crate::membership::lease::Lease;
 use crate::membership::set::{LeaveReason, Standing};
 use crate::membership::transition::SetChange;
 use crate::sim::clock::Clock;
+use crate::sim::manager::SILENT_MS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 

@@ -6,7 +6,6 @@
 //! `SIM_SEEDS=N` runs N seeds from `SIM_FIRST` or 0 on, `SIM_SEED=S` replays one with what happened.
 
 mod check;
-pub(crate) mod manager;
 mod member;
 mod message;
 mod receive;
@@ -22,8 +21,6 @@ const SEEDS: u64 = 500;
 const SEEDS_OF_MISTAKES: u64 = 2_000;
 /// Length of a lease.
 const LEASE: u64 = 2000;
-/// How long one is silent before it counts as lost; less than a lease, so that promises matter.
-const SILENT_MS: u64 = 1200;
 /// How often members and the manager look around.
 const TICK_MS: u64 = 400;
 /// How long the faults last, and how long after them a write has to be acknowledged.
@@ -65,7 +62,7 @@ struct Ended {
     waits: bool,
 }
 
-const SIMULATION: Simulation = Simulation { prefix: "SIM", module: "membership::sim" };
+const SIMULATION: Simulation = Simulation { prefix: "SIM", module: "-p brickfs-common --lib membership::sim" };
 
 fn run(seed: u64, sabotage: Sabotage, traces: bool) -> Result<Ended, String> {
     SIMULATION.run(seed, || history(seed, sabotage, traces))

@@ -1,7 +1,6 @@
 //! The world: real time, and the network between members and manager. After each step it is checked.
 
 use super::check::show;
-use super::manager::Manager;
 use super::member::Member;
 use super::message::{Message, To, Writes};
 use super::{Sabotage, TICK_MS};
@@ -10,6 +9,7 @@ use crate::ids::NodeId;
 use crate::membership::transition::SetChange;
 use crate::sim::agenda::Agenda;
 use crate::sim::clock::Clock;
+use crate::sim::manager::Manager;
 use crate::sim::rng::Rng;
 use crate::sim::{self, brick_of, index_of, new_set};
 use std::collections::{BTreeMap, BTreeSet};

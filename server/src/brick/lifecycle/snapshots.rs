@@ -15,10 +15,10 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
-use brickfs_common::replicate::key::KeySet;
 use brickfs_common::snapshot::serving::IMAGES_DIR;
 use brickfs_common::snapshot::{Restore, derive_id};
 use brickfs_common::volume_spec::reserve_percent;
+use brickfs_replication::key::KeySet;
 use std::path::Path;
 
 /// Deletes the images and the previous contents that this node's bricks no longer need. It goes on after an error, and

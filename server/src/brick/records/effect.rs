@@ -11,7 +11,7 @@ use crate::brick::records::meta::Position;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::name::Name;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use serde::{Deserialize, Serialize};
 
 /// A place that is nowhere: of a file without a name.

@@ -16,7 +16,7 @@ use crate::brick::records::effect::{Effect, Item, Old, Place, Rest, Step};
 use crate::brick::records::handover::HandoverStep;
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, TxId};
-use brickfs_common::replicate::key::{Key, SHAPE_OF_TREE, TO_END};
+use brickfs_replication::key::{Key, SHAPE_OF_TREE, TO_END};
 
 /// The key of what a brick keeps of a transaction: no object has a transaction's id.
 pub fn tx_key(tx: &TxId) -> Key {

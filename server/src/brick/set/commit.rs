@@ -14,7 +14,7 @@ use crate::brick::records::meta::Position;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use bytes::Bytes;
 
 /// An effect that an operation proposes.

@@ -19,8 +19,8 @@ use crate::brick::store::files::ShortWrite;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::conflict::is_missing;
-use brickfs_common::replicate::message::Ordered;
+use brickfs_replication::conflict::is_missing;
+use brickfs_replication::message::Ordered;
 use bytes::Bytes;
 
 /// Data for one range of a file.

@@ -10,7 +10,7 @@ use crate::brick::set::replication::status;
 #[cfg(feature = "simulated")]
 use crate::brick::sim::mistakes::Mistake;
 use crate::brick::store::limit::Limit;
-use brickfs_common::replicate::key::{Key, KeySet};
+use brickfs_replication::key::{Key, KeySet};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use tokio::time::Instant;

@@ -5,7 +5,7 @@ use crate::brick::records::meta::Position;
 use crate::brick::store::checksums::Checksums;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
-use brickfs_common::replicate::space::FsLimits;
+use brickfs_replication::space::FsLimits;
 use std::path::Path;
 
 /// The part of a store that describes the brick's condition.

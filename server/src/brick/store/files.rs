@@ -3,8 +3,8 @@
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::pace::Pace;
 use brickfs_common::volume_spec::Atime;
+use brickfs_replication::pace::Pace;
 use bytes::Bytes;
 use std::ops::Range;
 use std::sync::Arc;

@@ -32,7 +32,7 @@ use crate::brick::records::meta::{Meta, Position};
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use brickfs_common::replicate::space::{FreeSpace, Growth};
+use brickfs_replication::space::{FreeSpace, Growth};
 use condition::BrickCondition;
 use files::FileStore;
 use heal::HealStore;

@@ -6,7 +6,7 @@ use crate::brick::records::effect::{Effect, Stamp, Step};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use std::ops::Range;
 use std::sync::Arc;
 

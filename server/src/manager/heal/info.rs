@@ -7,12 +7,12 @@ use crate::manager::health::{Assessment, Purpose, assess};
 use brickfs_common::cluster::heal_report::{Difference, HealInfo, MemberHeal, MemberValue, SetHeal};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::set_report::SetReport;
-use brickfs_common::heal::verdict::Aspect;
 use brickfs_common::health::Cause;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::membership::set::Standing;
-use brickfs_common::replicate::key::Key;
 use brickfs_common::volume_spec::{ReadCheck, read_check_of};
+use brickfs_replication::heal::verdict::Aspect;
+use brickfs_replication::key::Key;
 use std::collections::BTreeMap;
 
 type Healths = BTreeMap<BrickId, Result<Health, String>>;

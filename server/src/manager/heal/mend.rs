@@ -8,12 +8,12 @@ use super::SetNow;
 use super::compare::{Comparing, States};
 use crate::brick::set::replication::inspect::{Answer, EXACT_KEYS_MAX, Question};
 use anyhow::{Context as _, bail};
-use brickfs_common::heal::agreement::{choose_source, exists_anywhere};
-use brickfs_common::heal::verdict::find_differences;
-use brickfs_common::heal::vote::{correct_replicas, effect_of};
 use brickfs_common::ids::{BrickId, Gfid};
-use brickfs_common::replicate::compare::Mending;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::compare::Mending;
+use brickfs_replication::heal::agreement::{choose_source, exists_anywhere};
+use brickfs_replication::heal::verdict::find_differences;
+use brickfs_replication::heal::vote::{correct_replicas, effect_of};
+use brickfs_replication::key::{Key, TO_END};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -305,7 +305,7 @@ impl Comparing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickfs_common::heal::verdict::{KeyState, NOTHING};
+    use brickfs_replication::heal::verdict::{KeyState, NOTHING};
 
     #[test]
     fn a_foreign_file_is_healed_away_even_if_it_is_on_the_preferred_brick() {

@@ -6,9 +6,9 @@
 use super::compare::{Comparing, belongs_to_file_system};
 use crate::brick::set::replication::comparison::{Ask, Reply};
 use crate::brick::set::replication::inspect::{EXACT_KEYS_MAX, NAMES_MAX, Question};
-use brickfs_common::heal::portion::{Suspect, compare_digests};
 use brickfs_common::ids::{BrickId, Gfid};
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::heal::portion::{Suspect, compare_digests};
+use brickfs_replication::key::Key;
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128;
 

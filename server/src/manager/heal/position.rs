@@ -5,8 +5,8 @@ use super::compare::Comparing;
 use crate::brick::set::replication::comparison::{Ask, Reply};
 use crate::brick::store::walker::Walker;
 use crate::manager::node::now_ms;
-use brickfs_common::heal::position::{Position, resume};
 use brickfs_common::ids::{BrickId, Gfid};
+use brickfs_replication::heal::position::{Position, resume};
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

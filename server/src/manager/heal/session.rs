@@ -5,8 +5,8 @@ use crate::brick::set::replication::comparison::{Ask, Purpose, Reply, SessionId}
 use crate::brick::set::replication::inspect::{Answer, Question};
 use anyhow::bail;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
-use brickfs_common::replicate::key::Key;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_replication::key::Key;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -14,7 +14,7 @@ use crate::security::rules::Line;
 use crate::workers::Runtimes;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
-use brickfs_common::replicate::message::Message;
+use brickfs_replication::message::Message;
 use brickfs_transport::same_host::polling::Activity;
 use std::future::ready;
 use std::sync::Arc;

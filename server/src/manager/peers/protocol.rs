@@ -7,8 +7,8 @@
 use crate::brick::volume::PeerCall;
 use crate::security::rules::Line;
 use brickfs_common::cluster::state::ClusterState;
-use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
 use brickfs_common::versions::{PEER_VERSIONS, Versions};
+use brickfs_replication::message::{Message, ToMember, ToPrimary};
 
 /// The versions that a node speaks with this `max_protocol` setting.
 pub fn limited_to(max_protocol: Option<u32>) -> anyhow::Result<Versions> {

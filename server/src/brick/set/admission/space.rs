@@ -5,7 +5,7 @@ use crate::brick::set::replication::disks;
 use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::Space;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::space::{FsLimits, Growth};
+use brickfs_replication::space::{FsLimits, Growth};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

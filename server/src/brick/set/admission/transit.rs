@@ -16,7 +16,7 @@ use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
 use brickfs_common::layout::slots::compute_slot;
 use brickfs_common::leases::LeaseKey;
 use brickfs_common::name::Name;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 

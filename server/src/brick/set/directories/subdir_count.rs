@@ -10,7 +10,7 @@ use crate::brick::set::{SetEngine, Stop};
 use crate::brick::store::limit::Limit;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 

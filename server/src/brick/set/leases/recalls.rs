@@ -11,7 +11,7 @@ use crate::brick::set::commit::Change;
 use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::ids::{ClientId, Gfid, TxId};
 use brickfs_common::leases::LeaseKey;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use tokio::time::Instant;
 
 fn object(gfid: &[u8; 16]) -> LeaseKey {

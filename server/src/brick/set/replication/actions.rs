@@ -15,10 +15,10 @@ use crate::brick::set::transactions::power_loss;
 use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClientId, SetId};
-use brickfs_common::replicate::compare::Topic;
-use brickfs_common::replicate::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
 use brickfs_common::replicate::position::Position;
-use brickfs_common::replicate::space::FreeSpace;
+use brickfs_replication::compare::Topic;
+use brickfs_replication::message::{Action, MemberOutcome, Message, Ordered, Stream, ToMember, ToPrimary};
+use brickfs_replication::space::FreeSpace;
 use bytes::Bytes;
 use std::slice::from_ref;
 

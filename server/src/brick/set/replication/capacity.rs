@@ -7,7 +7,7 @@ use crate::brick::store::BrickStore;
 use crate::brick::store::files::Allocation;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::space::{FsLimits, Growth};
+use brickfs_replication::space::{FsLimits, Growth};
 
 /// Even the smallest write or object may take a block.
 const BLOCK_BYTES: u64 = 4096;

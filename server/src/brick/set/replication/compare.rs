@@ -5,7 +5,7 @@ use super::differing::Differing;
 use super::repair::Repairs;
 use brickfs_common::cluster::heal_report::HealFailure;
 use brickfs_common::ids::BrickId;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

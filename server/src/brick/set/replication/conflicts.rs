@@ -7,9 +7,9 @@ use crate::brick::records::findings::Finding;
 use crate::brick::set::SetEngine;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::conflict::{VETO, can_spare_one};
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::Message;
+use brickfs_replication::conflict::{VETO, can_spare_one};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::Message;
 
 /// The time that the comparison leaves for the removal of the wrong replica.
 const COMPARE_AFTER_MS: u64 = 1_000;

@@ -1,9 +1,9 @@
 //! Files in which members were found to differ (`read-check`): which are being compared in full, which are not read until an
 //! operator has decided, and when members may be healed of them. It is bounded, and a process's own.
 
-use brickfs_common::heal::verdict::Aspect;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::heal::verdict::Aspect;
+use brickfs_replication::key::Key;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::time::Duration;

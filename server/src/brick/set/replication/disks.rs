@@ -7,8 +7,8 @@ use crate::brick::store::Space;
 use crate::brick::store::files::Blocks;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, NodeId};
-use brickfs_common::replicate::message::{Message, ToMember, ToPrimary};
-use brickfs_common::replicate::space::{DiskReport, FreeSpace, FsLimits, Growth};
+use brickfs_replication::message::{Message, ToMember, ToPrimary};
+use brickfs_replication::space::{DiskReport, FreeSpace, FsLimits, Growth};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@
 //! would stall the set until they are resent, 0.4 s later. Keeping them is safe: the network may delay any message.
 
 use brickfs_common::ids::BrickId;
-use brickfs_common::replicate::message::{Message, ToMember};
+use brickfs_replication::message::{Message, ToMember};
 
 /// The last early message of each of the two kinds that a primary starts an epoch with.
 #[derive(Default)]

@@ -19,7 +19,7 @@ use crate::brick::store::files::{DataFile, Flush};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

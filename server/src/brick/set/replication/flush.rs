@@ -12,8 +12,8 @@ use crate::brick::sim::mistakes::Mistake;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
-use brickfs_common::replicate::message::{Action, Flusher};
 use brickfs_common::replicate::position::Position;
+use brickfs_replication::message::{Action, Flusher};
 use std::sync::MutexGuard;
 
 /// The state of a replica when its flush began.

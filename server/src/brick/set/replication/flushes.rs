@@ -6,7 +6,7 @@
 //!           one runs ─── waits ── end ──▶ one begins for all that wait
 //! ```
 
-use brickfs_common::replicate::message::Flusher;
+use brickfs_replication::message::Flusher;
 
 /// See the file's head.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ fn later(one: Flusher, other: Flusher) -> Flusher {
 mod tests {
     use super::*;
     use brickfs_common::ids::BrickId;
-    use brickfs_common::replicate::message::Stream;
+    use brickfs_replication::message::Stream;
 
     #[test]
     fn who_asks_while_one_runs_shares_the_next_one() {

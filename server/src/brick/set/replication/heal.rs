@@ -8,10 +8,10 @@ use crate::brick::store::BrickStore;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
-use brickfs_common::replicate::key::{Key, TO_END};
-use brickfs_common::replicate::message::{MemberOutcome, Message, Offer, Stream, ToMember, ToPrimary};
 use brickfs_common::replicate::position::Position;
-use brickfs_common::replicate::stream::MemberStream;
+use brickfs_replication::key::{Key, TO_END};
+use brickfs_replication::message::{MemberOutcome, Message, Offer, Stream, ToMember, ToPrimary};
+use brickfs_replication::stream::MemberStream;
 use bytes::Bytes;
 
 /// Most bytes of data that are healed at once.

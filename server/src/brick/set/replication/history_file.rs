@@ -2,9 +2,9 @@
 //! The file is overwritten in place, so saving needs no free space. A missing or damaged file is an empty history.
 
 use crate::brick::store::fs::{self, File};
-use brickfs_common::replicate::history::{History, Unsaved};
-use brickfs_common::replicate::member::Member;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
+use brickfs_replication::history::{History, Unsaved};
+use brickfs_replication::member::Member;
 use rustix::fs::OFlags;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -8,11 +8,11 @@ use crate::brick::store::fs;
 use anyhow::{Context as _, ensure};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::change_index::ChangeIndex;
-use brickfs_common::replicate::journal::{Journal, Omitted};
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::Did;
 use brickfs_common::replicate::position::Position;
+use brickfs_replication::change_index::ChangeIndex;
+use brickfs_replication::journal::{Journal, Omitted};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::Did;
 use std::collections::BTreeSet;
 use std::path::Path;
 

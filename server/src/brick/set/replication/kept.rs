@@ -9,8 +9,8 @@ use crate::brick::set::SetEngine;
 use crate::brick::store::log::{RECORD_MAX_BYTES, SEGMENT_BYTES};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::message::Did;
 use brickfs_common::replicate::position::Position;
+use brickfs_replication::message::Did;
 
 /// Records that a log keeps when it is turned: a bit less than it has room for.
 const KEPT_BYTES_MAX: usize = SEGMENT_BYTES as usize / 2 - (64 << 10);

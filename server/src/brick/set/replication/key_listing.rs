@@ -8,9 +8,9 @@ use super::{Replica, driver};
 use crate::brick::set::Stop;
 use crate::brick::store::walker::{Area, Walker};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
-use brickfs_common::replicate::primary::Listed;
+use brickfs_replication::key::Key;
+use brickfs_replication::message::{Message, Stream, ToPrimary};
+use brickfs_replication::primary::Listed;
 
 /// Objects whose ids are read at once.
 const OBJECTS: usize = 4_096;

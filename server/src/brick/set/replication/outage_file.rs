@@ -4,8 +4,8 @@
 use crate::brick::set::SetEngine;
 use crate::brick::store::format::DOT_DIR;
 use crate::brick::store::fs;
-use brickfs_common::replicate::member::Member;
-use brickfs_common::replicate::outage::Outage;
+use brickfs_replication::member::Member;
+use brickfs_replication::outage::Outage;
 use std::path::Path;
 
 const FILE: &str = "outage";

@@ -15,7 +15,7 @@
 use crate::brick::records::effect::Note;
 use crate::brick::store::limit::Limit;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 

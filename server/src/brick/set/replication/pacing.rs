@@ -2,8 +2,8 @@
 
 use crate::brick::set::SetEngine;
 use brickfs_common::ids::{BrickId, Gfid};
-use brickfs_common::replicate::message::Message;
-use brickfs_common::replicate::pace::{Pace, Pacer};
+use brickfs_replication::message::Message;
+use brickfs_replication::pace::{Pace, Pacer};
 use std::time::Duration;
 use tokio::time::Instant;
 

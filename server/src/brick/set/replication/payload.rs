@@ -5,8 +5,8 @@ use crate::brick::records::effect::Effect;
 use crate::brick::store::checksums::{DamagedPiece, received};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::message::{Message, Ordered, ToMember};
 use brickfs_common::spliced::Spliced;
+use brickfs_replication::message::{Message, Ordered, ToMember};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -114,9 +114,9 @@ pub fn decode_message(head: &[u8], beside: Bytes) -> Result<Message, Errno> {
 mod tests {
     use super::*;
     use brickfs_common::ids::Gfid;
-    use brickfs_common::replicate::key::Key;
-    use brickfs_common::replicate::message::{Acked, Stream};
     use brickfs_common::replicate::position::Position;
+    use brickfs_replication::key::Key;
+    use brickfs_replication::message::{Acked, Stream};
 
     fn effect() -> Effect {
         let (steps, outcome) = (Vec::new(), Default::default());

@@ -27,11 +27,11 @@ use crate::brick::store::files::OpenFile;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{ObjectRef, PIECE_BYTES};
-use brickfs_common::heal::read_check::{FileSeen, Seen, Told, Verdict, describe, differ_inside, judge};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
-use brickfs_common::replicate::compare::Topic;
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Message, Stream, ToPrimary};
+use brickfs_replication::compare::Topic;
+use brickfs_replication::heal::read_check::{FileSeen, Seen, Told, Verdict, describe, differ_inside, judge};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::{Message, Stream, ToPrimary};
 use bytes::Bytes;
 use std::ops::Range;
 use std::time::Duration;
@@ -274,7 +274,7 @@ pub fn forget_differences(engine: &mut SetEngine) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickfs_common::replicate::key::TO_END;
+    use brickfs_replication::key::TO_END;
 
     #[test]
     fn a_part_of_a_file_is_asked_for_by_its_keys() {

@@ -7,8 +7,8 @@ use crate::brick::store::BrickStore;
 use crate::brick::store::checksums::{Checksums, DamagedPiece, PIECE_BYTES};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::message::Ordered;
 use brickfs_common::replicate::position::Position;
+use brickfs_replication::message::Ordered;
 use bytes::Bytes;
 use std::ops::Range;
 

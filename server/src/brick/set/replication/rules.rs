@@ -6,8 +6,8 @@ use crate::brick::set::admission::rules::{Call, Obstacle, Rule, Verdict, wait_if
 use crate::brick::set::commit::Change;
 use crate::brick::set::{Retry, SetEngine};
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::base::Admission;
-use brickfs_common::replicate::message::Request;
+use brickfs_replication::base::Admission;
+use brickfs_replication::message::Request;
 
 /// Only a primary with a lease decides (R5), and only what all replicas can apply now.
 pub struct Primary;

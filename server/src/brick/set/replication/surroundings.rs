@@ -2,7 +2,7 @@
 
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_common::membership::transition::SetChange;
-use brickfs_common::replicate::message::Message;
+use brickfs_replication::message::Message;
 
 /// What is around a member: its clock, the other members, the manager.
 pub trait Surroundings: Send + Sync {

@@ -5,7 +5,7 @@
 
 use crate::brick::store::files::SYNC_OBJECTS_MAX;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::message::Flusher;
+use brickfs_replication::message::Flusher;
 
 const THREADS_MAX: usize = 32;
 /// Keeps the syncs of one large file from taking all threads.

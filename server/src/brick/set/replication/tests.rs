@@ -6,9 +6,9 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::ids::NodeId;
 use brickfs_common::membership::lease::{LEASE_MS, Lease};
 use brickfs_common::membership::transition::SetChange;
-use brickfs_common::replicate::base::Options;
-use brickfs_common::replicate::journal::Journal;
-use brickfs_common::replicate::member::Start;
+use brickfs_replication::base::Options;
+use brickfs_replication::journal::Journal;
+use brickfs_replication::member::Start;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -6,7 +6,7 @@ use crate::brick::records::effect::Step;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{Gfid, TxId};
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 
 /// The record. No transaction has this id.
 const RECORD: TxId = TxId([0xfe; 16]);

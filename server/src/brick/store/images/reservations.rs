@@ -3,7 +3,7 @@
 
 use crate::brick::store::fs;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::{Key, KeySet};
+use brickfs_replication::key::{Key, KeySet};
 use std::io;
 use std::ops::Range;
 use std::path::Path;

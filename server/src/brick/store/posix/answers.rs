@@ -20,7 +20,7 @@ use crate::brick::store::{
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use rustix::fs::{Mode, OFlags};
 use std::sync::Arc;
 

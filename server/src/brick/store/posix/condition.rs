@@ -10,7 +10,7 @@ use crate::brick::store::format::{note_cluster_7, note_cluster_8};
 use crate::brick::store::fs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
-use brickfs_common::replicate::space::FsLimits;
+use brickfs_replication::space::FsLimits;
 use rustix::fs::AtFlags;
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Finds the limits of a brick's file system, which the other replicas of its set must respect.
 
 use crate::brick::store::fs::{self, File};
-use brickfs_common::replicate::space::FsLimits;
+use brickfs_replication::space::FsLimits;
 use rustix::fs::{Mode, OFlags, SeekFrom};
 
 const PROBE_XATTR: &str = "trusted.p";

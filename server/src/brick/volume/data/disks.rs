@@ -6,7 +6,7 @@ use crate::brick::volume::{State, done};
 use brickfs_common::attr::StatFs;
 use brickfs_common::fop::{Answer, FopReply};
 use brickfs_common::ids::NodeId;
-use brickfs_common::replicate::space::DiskReport;
+use brickfs_replication::space::DiskReport;
 use std::collections::HashMap;
 
 /// The space of the sets that this node leads, without the reserve. Each set counts with its fullest replica, and each
@@ -55,7 +55,7 @@ fn usable(sets: &[SetDisks], amount: impl Fn(&DiskReport) -> Option<u64>) -> u64
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickfs_common::replicate::space::{FreeSpace, FsLimits};
+    use brickfs_replication::space::{FreeSpace, FsLimits};
 
     fn disk(node: u8, device: u64, bytes: u64) -> (Option<NodeId>, DiskReport) {
         let free = FreeSpace { bytes, inodes: u64::MAX, reserve_bytes: 10, reserve_inodes: 0 };

@@ -11,8 +11,8 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::name::Name;
-use brickfs_common::replicate::space::Growth;
 use brickfs_common::volume_spec;
+use brickfs_replication::space::Growth;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// What a name or a packed claim takes in a directory, at most.

@@ -11,7 +11,7 @@ use crate::brick::volume::State;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use std::collections::BTreeMap;
 
 /// Void effects that one record names: 240 KiB at most, half of what a record may have.

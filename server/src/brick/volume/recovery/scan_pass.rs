@@ -12,7 +12,7 @@ use crate::brick::volume::rebalance::walk::{Position, Walk};
 use crate::brick::volume::rebalance::{Site, live_sets};
 use crate::brick::volume::{PeerCall, replication};
 use brickfs_common::ids::{BrickId, Gfid, SetId};
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, VecDeque};
 

@@ -8,8 +8,8 @@ use crate::brick::volume::data::disks;
 use crate::brick::volume::{PeerReply, Volume};
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
-use brickfs_common::replicate::space::DiskReport;
 use brickfs_common::stripes::Stripes;
+use brickfs_replication::space::DiskReport;
 use futures::future::join_all;
 use std::collections::{BTreeSet, HashMap};
 

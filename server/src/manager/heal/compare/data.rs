@@ -3,10 +3,10 @@
 use super::Comparing;
 use crate::brick::set::replication::comparison::{Ask, Reply};
 use brickfs_common::cluster::heal_report::HealAction;
-use brickfs_common::heal::portion::{Digests, SPAN_PIECES, compare_digests};
 use brickfs_common::ids::{BrickId, Gfid};
-use brickfs_common::replicate::catch_up::PIECE_BYTES;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::catch_up::PIECE_BYTES;
+use brickfs_replication::heal::portion::{Digests, SPAN_PIECES, compare_digests};
+use brickfs_replication::key::Key;
 use std::ops::Range;
 
 /// Pieces of data that are compared at once: each is read under the lock of its volume.

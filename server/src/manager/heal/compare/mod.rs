@@ -14,15 +14,15 @@ use crate::brick::set::replication::comparison::{Ask, Purpose, Reply};
 use crate::brick::set::replication::inspect::{Answer, Question};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::{DIFFERENCES_SHOWN, Difference, HealAction, MemberValue, SetCompare};
-use brickfs_common::heal::agreement::loses_nothing;
-use brickfs_common::heal::portion::{Suspect, compare_portions, share_done};
-use brickfs_common::heal::verdict::{Aspect, KeyState, find_differences};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use brickfs_common::membership::set::Standing;
-use brickfs_common::replicate::key::{Key, TO_END};
 use brickfs_common::stripes::with_piece;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_common::volume_spec::has_checksums;
+use brickfs_replication::heal::agreement::loses_nothing;
+use brickfs_replication::heal::portion::{Suspect, compare_portions, share_done};
+use brickfs_replication::heal::verdict::{Aspect, KeyState, find_differences};
+use brickfs_replication::key::{Key, TO_END};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -551,7 +551,7 @@ impl Comparing {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickfs_common::heal::verdict::NOTHING;
+    use brickfs_replication::heal::verdict::NOTHING;
 
     const BRICKS: [BrickId; 3] = [BrickId([0; 16]), BrickId([1; 16]), BrickId([2; 16])];
 

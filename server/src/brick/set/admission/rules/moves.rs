@@ -9,7 +9,7 @@ use crate::brick::set::commit::Change;
 use crate::brick::set::{SetEngine, Stop};
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 
 pub struct Moves;
 

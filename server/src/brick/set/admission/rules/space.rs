@@ -14,7 +14,7 @@ use crate::brick::store::files::{Allocation, Blocks};
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::RESERVED_XATTR_PREFIX;
-use brickfs_common::replicate::space::Growth;
+use brickfs_replication::space::Growth;
 
 pub struct FreeSpace;
 

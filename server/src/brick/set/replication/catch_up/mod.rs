@@ -19,7 +19,7 @@ use super::shard::ShardState;
 use crate::brick::set::SetEngine;
 use crate::brick::store::limit::Limit;
 use brickfs_common::ids::{BrickId, SetId};
-use brickfs_common::replicate::full_heal::Limits;
+use brickfs_replication::full_heal::Limits;
 
 pub(super) const LIMITS: Limit<Limits> = Limit { real: Limits::REAL, small: Limits::SMALL };
 

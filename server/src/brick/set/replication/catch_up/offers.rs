@@ -11,8 +11,8 @@ use crate::brick::store::BrickStore;
 use crate::brick::store::limit::Limit;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::key::{Key, KeySet, TO_END};
-use brickfs_common::replicate::message::{Message, Offer, ToMember, ToPrimary};
+use brickfs_replication::key::{Key, KeySet, TO_END};
+use brickfs_replication::message::{Message, Offer, ToMember, ToPrimary};
 use bytes::Bytes;
 use std::slice::from_ref;
 

@@ -9,8 +9,8 @@ use crate::brick::store::heal::OpenDir;
 use crate::brick::store::walker::{Area, Names, SortedNames, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
-use brickfs_common::replicate::full_heal::{Cursor, Page, PageRequest, Side};
-use brickfs_common::replicate::message::Stream;
+use brickfs_replication::full_heal::{Cursor, Page, PageRequest, Side};
+use brickfs_replication::message::Stream;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -8,8 +8,8 @@ use super::{Origin, offers};
 use crate::brick::set::SetEngine;
 use crate::brick::store::heal::HealReader;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::key::Key;
-use brickfs_common::replicate::message::{Message, Offer};
+use brickfs_replication::key::Key;
+use brickfs_replication::message::{Message, Offer};
 use std::collections::VecDeque;
 
 /// The reads that one brick has in progress. Several keep the disks of a RAID busy.

@@ -6,7 +6,7 @@ use super::super::shard::Shard;
 use crate::brick::set::SetEngine;
 use crate::brick::store::fs;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 
 /// Freeing more than this would hold the shard's lock for too long.
 const LARGE_BYTES: u64 = 64 << 20;

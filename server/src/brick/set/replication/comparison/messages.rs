@@ -1,9 +1,9 @@
 //! The steps of a comparison that its coordinator asks of a brick. They need cluster version 8, and travel as postcard.
 
-use brickfs_common::heal::portion::{Digests, Portion};
-use brickfs_common::heal::position::Position;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::heal::portion::{Digests, Portion};
+use brickfs_replication::heal::position::Position;
+use brickfs_replication::key::Key;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 

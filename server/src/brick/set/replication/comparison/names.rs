@@ -8,7 +8,7 @@ use crate::brick::store::walker::{Area, Found, Names, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::Name;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 
 /// A name costs two seeks: one for its inode, and one for its handle.
 const PAGE_NAMES: Limit<usize> = Limit { real: 128, small: 32 };

@@ -6,7 +6,7 @@ use crate::brick::store::fs::{self, Entries};
 use crate::brick::store::limit::Limit;
 use crate::brick::store::walker::{Area, Walker};
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -2,8 +2,8 @@
 //! length (u32), a CRC-32C (u32) and postcard bytes. The header is overwritten in place.
 
 use crate::brick::store::fs::{self, File};
-use brickfs_common::replicate::change_index::{Batch, ChangeIndex};
 use brickfs_common::replicate::position::Position;
+use brickfs_replication::change_index::{Batch, ChangeIndex};
 use rustix::fs::OFlags;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

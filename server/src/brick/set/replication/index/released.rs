@@ -2,8 +2,8 @@
 
 use crate::brick::store::{fs, sled_db};
 use anyhow::{Context as _, ensure};
-use brickfs_common::replicate::change_index::{Batch, ChangeIndex};
 use brickfs_common::replicate::position::Position;
+use brickfs_replication::change_index::{Batch, ChangeIndex};
 use rustix::fs::FileType;
 use std::io;
 use std::path::Path;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::brick::store::sled_db;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 
 const F: Gfid = Gfid([1; 16]);
 

@@ -6,7 +6,7 @@ use crate::brick::set::SetEngine;
 use crate::brick::set::replication::shard::Shard;
 use crate::brick::set::replication::{Replica, Replicas as _};
 use brickfs_common::ids::SetId;
-use brickfs_common::replicate::message::Message;
+use brickfs_replication::message::Message;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Most chunks that a replica reports in one tick.

@@ -4,7 +4,7 @@ use crate::brick::store::fs::{self, File};
 use crate::brick::store::limit::Limit;
 use crate::brick::store::posix::errno;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use std::path::Path;
 use std::sync::Arc;

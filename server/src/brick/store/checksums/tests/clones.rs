@@ -8,7 +8,7 @@ use crate::brick::store::checksums::{DAMAGED, PIECE_BYTES};
 use crate::brick::store::condition::BrickCondition as _;
 use crate::brick::store::posix::copies::clone::TreeClone;
 use brickfs_common::errno::Errno;
-use brickfs_common::replicate::key::{Key, KeySet, TO_END};
+use brickfs_replication::key::{Key, KeySet, TO_END};
 
 fn begin() -> (Brick, TreeClone) {
     let brick = Brick::new(1);

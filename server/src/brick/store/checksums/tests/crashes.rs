@@ -12,7 +12,7 @@ use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::{BrickStore as _, WritableStore as _};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use rustix::fs::OFlags;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -143,7 +143,7 @@ fn a_brick_that_was_healed_with_damage_still_recognises_a_good_copy() {
 #[test]
 fn a_heal_passes_a_few_unreadable_pieces_but_not_a_failed_disk() {
     use crate::brick::store::heal::HealStore as _;
-    let key = |start| brickfs_common::replicate::key::Key::Data { gfid: FILE, start, end: start + 100_000 };
+    let key = |start| brickfs_replication::key::Key::Data { gfid: FILE, start, end: start + 100_000 };
     let (mut source, mut target) = (Brick::with_file(0), Brick::with_file(1));
     source.write(FILE, 4096, b"new").unwrap();
     source.truncate(FILE, 8192).unwrap();

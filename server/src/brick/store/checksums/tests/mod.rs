@@ -23,7 +23,7 @@ use crate::brick::store::{BrickStore as _, WritableStore as _};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, ClusterId, Gfid, SetId, VolumeId};
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use rustix::fs::OFlags;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

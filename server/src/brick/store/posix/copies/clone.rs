@@ -21,7 +21,7 @@ use crate::brick::store::{BrickStore, WritableStore as _};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::{Key, KeySet};
+use brickfs_replication::key::{Key, KeySet};
 use rustix::fs::Mode;
 use std::collections::VecDeque;
 use std::ops::Range;

@@ -15,11 +15,11 @@ use crate::brick::store::posix::ranges::Disk;
 use crate::brick::store::posix::{dir_handle_path, errno, handle_path, open_beneath, open_dir};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
-use brickfs_common::heal::portion::{Digests, Inside, SPAN_PIECES};
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::RESERVED_ROOT_NAME;
-use brickfs_common::replicate::catch_up::PIECE_BYTES;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::catch_up::PIECE_BYTES;
+use brickfs_replication::heal::portion::{Digests, Inside, SPAN_PIECES};
+use brickfs_replication::key::Key;
 use rustix::fs::{AtFlags, OFlags, SeekFrom};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -58,7 +58,7 @@ pub fn looker(store: &PosixStore) -> Result<Looker, Errno> {
 /// Digest of an object, what it is, and its directory.
 #[allow(clippy::type_complexity)] // three parts of one answer, taken apart at once
 pub fn outline(store: &mut PosixStore, gfid: &Gfid) -> (u128, Option<Kind>, Option<Arc<File>>) {
-    let digest = digest::digest(store, &brickfs_common::replicate::key::Key::Object { gfid: *gfid });
+    let digest = digest::digest(store, &brickfs_replication::key::Key::Object { gfid: *gfid });
     let kind = object::record_here(store, gfid).ok().flatten().map(|(meta, _)| meta.kind);
     let dir =
         if matches!(kind, Some(Kind::Directory) | None) { place::any_dir(store, gfid).ok().flatten() } else { None };

@@ -47,7 +47,7 @@ use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::name::Name;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use bytes::Bytes;
 use damage::Damage;
 use data::DataState;

@@ -15,7 +15,7 @@ use crate::brick::store::posix::ranges::Disk;
 use crate::brick::store::walker::find_dir;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use bytes::Bytes;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{AtFlags, OFlags, SeekFrom};

@@ -11,7 +11,7 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, TxId};
 use brickfs_common::name::RESERVED_ROOT_NAME;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use rustix::fs::AtFlags;
 use std::collections::BTreeSet;
 

@@ -3,7 +3,7 @@
 //! Work is counted as *cost*: the bytes of a range, plus an allowance for the seek to it.
 
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::pace::Pace;
+use brickfs_replication::pace::Pace;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;

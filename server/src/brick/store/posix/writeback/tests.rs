@@ -1,7 +1,7 @@
 //! Write-back against modelled disks.
 
 use super::*;
-use brickfs_common::replicate::pace::Pacer;
+use brickfs_replication::pace::Pacer;
 use std::sync::mpsc;
 
 const MIB: u64 = 1 << 20;

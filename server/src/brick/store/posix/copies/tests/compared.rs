@@ -8,11 +8,11 @@ use crate::brick::store::heal::HealStore as _;
 use crate::brick::store::posix::copies::digest;
 use crate::brick::store::posix::copies::look;
 use brickfs_common::errno::Errno;
-use brickfs_common::heal::portion::Inside;
-use brickfs_common::heal::verdict::KeyState;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::catch_up::PIECE_BYTES;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::catch_up::PIECE_BYTES;
+use brickfs_replication::heal::portion::Inside;
+use brickfs_replication::heal::verdict::KeyState;
+use brickfs_replication::key::{Key, TO_END};
 use std::os::unix::fs::FileExt as _;
 
 fn aspects(state: &KeyState) -> Vec<&str> {

@@ -4,7 +4,7 @@
 use super::brick::Brick;
 use super::{Apart, heal_once};
 use crate::brick::sim::rng::Rng;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 

@@ -18,7 +18,7 @@ use crate::brick::store::posix::tx_records::TxState;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use bytes::Bytes;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 

@@ -15,7 +15,7 @@ use crate::brick::store::walker::{Area, Found, Names, SortedNames, Walker};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use std::collections::VecDeque;

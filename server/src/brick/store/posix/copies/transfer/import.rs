@@ -16,7 +16,7 @@ use crate::brick::store::{BrickStore as _, WritableFile as _};
 use anyhow::{anyhow, ensure};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::{Key, TO_END};
+use brickfs_replication::key::{Key, TO_END};
 use bytes::Bytes;
 use rustix::fs::{Mode, OFlags};
 use std::ops::Range;

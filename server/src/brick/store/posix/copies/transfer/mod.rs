@@ -21,7 +21,7 @@ mod sharing;
 use crate::brick::store::checksums::Sum;
 use crate::brick::store::limit::Limit;
 use brickfs_common::ids::Gfid;
-use brickfs_common::replicate::key::Key;
+use brickfs_replication::key::Key;
 use bytes::Bytes;
 use ring::digest::SHA256;
 use serde::{Deserialize, Serialize};
