@@ -2,8 +2,6 @@
 
 use crate::brick::host::Host;
 use crate::brick::session::Caller;
-use crate::brick::volume::request::Outcome;
-use crate::brick::volume::sessions::handshake;
 use crate::manager::startup::{self, Opened, Settings};
 use crate::manager::{CERTIFICATE_LIFE_S, Manager};
 use crate::workers::EventLoop;
@@ -15,6 +13,8 @@ use brickfs_common::cluster::state::NodeRole;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef, PROTOCOL_VERSION};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_volume::request::Outcome;
+use brickfs_volume::sessions::handshake;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,21 +1,19 @@
 //! The decoders of what comes from other nodes and from disks, for the fuzzers in `fuzz/`: bytes in, and nothing may
 //! happen but that they are taken or refused. What is taken has to read back as it was.
 
-use crate::brick::records::effect::{
-    Claim, Commitment, CopyOf, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step,
-};
-use crate::brick::records::meta::{Meta, Position};
-use crate::brick::set::replication::inspect::{Answer, Question};
-use crate::brick::set::replication::payload::{decode_message, decode_payload, encode_message, without_data};
-use crate::brick::store::format::{BrickIdentity, parse_identity};
-use crate::brick::store::log::{HEADER_BYTES, parse_records};
-use crate::brick::volume::{PeerCall, PeerReply};
 use crate::manager::backup::{Backup, with_checksum, write_backup};
 use crate::manager::{BrickOrder, decode_raft_message, raft_messages};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::command::{CreateVolume, NewBrick};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{BrickId, ClusterId, Gfid, NodeId, SetId, TxId, VolumeId};
+use brickfs_records::effect::{Claim, Commitment, CopyOf, Effect, Item, NewObject, Old, Outcome, Place, Rest, Step};
+use brickfs_records::meta::{Meta, Position};
+use brickfs_set::replication::inspect::{Answer, Question};
+use brickfs_set::replication::payload::{decode_message, decode_payload, encode_message, without_data};
+use brickfs_store::format::{BrickIdentity, parse_identity};
+use brickfs_store::log::{HEADER_BYTES, parse_records};
+use brickfs_volume::{PeerCall, PeerReply};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

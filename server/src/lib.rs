@@ -6,7 +6,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
 
 pub mod bench;
-pub mod brick;
+mod brick;
 mod config;
 pub mod fuzz;
 mod grpc;
@@ -19,11 +19,11 @@ mod workers;
 
 use anyhow::{Context as _, bail};
 use brick::host::Host;
-use brick::volume::BoxFuture;
 use brickfs_host::{heap, open_files, stderr_log};
 use brickfs_proto::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, STREAM_WINDOW_BYTES};
 use brickfs_transport::same_host::polling::{self, Activity};
 use brickfs_transport::same_host::unix_socket::QuietSocket;
+use brickfs_volume::BoxFuture;
 use config::Config;
 use manager::Manager;
 use manager::peers::door::without_lines;
@@ -54,7 +54,7 @@ use tower::Layer as _;
 use workers::{EventLoop, Runtimes};
 
 #[cfg(test)]
-crate::simulate_in_tests!();
+brickfs_store::simulate_in_tests!();
 
 /// Connections to the Unix socket that wait to be accepted. The kernel may allow fewer.
 const BACKLOG: u32 = 65_535;

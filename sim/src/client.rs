@@ -15,7 +15,7 @@ use brickfs_common::fop::{
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::leases::FileVersion;
 use brickfs_common::stripes::FEATURE_UNSYNCED_TRUNCATION;
-use brickfs_server::brick::set::Stop;
+use brickfs_set::Stop;
 use futures::FutureExt as _;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

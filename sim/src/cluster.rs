@@ -8,7 +8,7 @@ use super::rng::Rng;
 use super::scenario::Scenario;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::health::Cause;
-pub use brickfs_server::brick::sim::lock;
+pub use brickfs_store::sim::lock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -9,8 +9,8 @@ use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::SetId;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_replication::message::Message;
-use brickfs_server::brick::set::Stop;
-use brickfs_server::brick::volume::{PeerCall, PeerReply};
+use brickfs_set::Stop;
+use brickfs_volume::{PeerCall, PeerReply};
 use std::sync::Mutex;
 use tokio::sync::oneshot;
 

@@ -36,7 +36,7 @@ mod tests;
 mod workload;
 
 use brickfs_mount::Consistency;
-use brickfs_server::brick::sim::{disk, mistakes, rng};
+use brickfs_store::sim::{disk, mistakes, rng};
 use client::Client;
 use cluster::{Cluster, Report};
 use futures::stream::FuturesUnordered;
@@ -49,7 +49,7 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use workload::Workload;
 
-brickfs_server::simulate_in_tests!();
+brickfs_store::simulate_in_tests!();
 
 /// The virtual time in which a history has to end.
 const HISTORY_MAX: Duration = Duration::from_secs(400);

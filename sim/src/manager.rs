@@ -21,7 +21,7 @@ use brickfs_common::ids::{BrickId, ClusterId, SetId, VolumeId};
 use brickfs_common::membership::care::Heard;
 use brickfs_common::membership::transition::{SetChange, apply_change};
 use brickfs_common::quota::{Limits, QuotaAction};
-use brickfs_server::brick::set::replication::SetAsk;
+use brickfs_set::replication::SetAsk;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};

@@ -9,7 +9,7 @@ use super::scenario::Scenario;
 use super::server::{self, Server};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{NodeId, SetId};
-use brickfs_server::brick::store::format::{BrickIdentity, initialise};
+use brickfs_store::format::{BrickIdentity, initialise};
 use futures::FutureExt as _;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
@@ -95,8 +95,8 @@ impl Node {
     pub fn remove_trails(&self) {
         let top = super::disk::brick_path(self.index, 0).with_file_name(".");
         self.disks.as_operator(|| {
-            for (brick, _) in brickfs_server::brick::store::fs::read_dir(top).unwrap().flatten() {
-                brickfs_server::brick::store::fs::remove_tree(brick.join(".brickfs/trail")).ok();
+            for (brick, _) in brickfs_store::fs::read_dir(top).unwrap().flatten() {
+                brickfs_store::fs::remove_tree(brick.join(".brickfs/trail")).ok();
             }
         });
     }

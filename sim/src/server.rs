@@ -14,29 +14,29 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef};
 use brickfs_common::ids::{BrickId, ClientId, Gfid, NodeId, SetId};
 use brickfs_common::leases::LeaseRequest;
+use brickfs_lifecycle::open::{Machine, open_store, open_volume};
+use brickfs_lifecycle::snapshots::collect_garbage;
+use brickfs_lifecycle::ways::Ways;
+use brickfs_lifecycle::{checksums, upkeep};
+use brickfs_records::effect::Effect;
+use brickfs_records::findings::Finding;
 use brickfs_replication::change_index::Limits;
 use brickfs_replication::message::{Message, ToPrimary};
-use brickfs_server::brick::images::exports::Exports;
-use brickfs_server::brick::images::{ImageAt, calls};
-use brickfs_server::brick::lifecycle::open::{Machine, open_store, open_volume};
-use brickfs_server::brick::lifecycle::snapshots::collect_garbage;
-use brickfs_server::brick::lifecycle::ways::Ways;
-use brickfs_server::brick::lifecycle::{checksums, upkeep};
-use brickfs_server::brick::records::effect::Effect;
-use brickfs_server::brick::records::findings::Finding;
-use brickfs_server::brick::set::Stop;
-use brickfs_server::brick::set::leases::Recalls;
-use brickfs_server::brick::set::replication::MemberMessage;
-use brickfs_server::brick::set::replication::index::StoredIndex;
-use brickfs_server::brick::set::scrub::Reader;
-use brickfs_server::brick::set::snapshots::Order;
-use brickfs_server::brick::store::WritableStore;
-use brickfs_server::brick::store::checksums::Checkpoint;
-use brickfs_server::brick::volume::pipeline;
-use brickfs_server::brick::volume::recovery::{outbox, pending_scan, transactions};
-use brickfs_server::brick::volume::request::{Outcome, Request};
-use brickfs_server::brick::volume::sessions::{handshake, leases};
-use brickfs_server::brick::volume::{
+use brickfs_set::Stop;
+use brickfs_set::leases::Recalls;
+use brickfs_set::replication::MemberMessage;
+use brickfs_set::replication::index::StoredIndex;
+use brickfs_set::scrub::Reader;
+use brickfs_set::snapshots::Order;
+use brickfs_store::WritableStore;
+use brickfs_store::checksums::Checkpoint;
+use brickfs_volume::images::exports::Exports;
+use brickfs_volume::images::{ImageAt, calls};
+use brickfs_volume::pipeline;
+use brickfs_volume::recovery::{outbox, pending_scan, transactions};
+use brickfs_volume::request::{Outcome, Request};
+use brickfs_volume::sessions::{handshake, leases};
+use brickfs_volume::{
     BoxFuture, PeerCall, PeerReply, Volume, World, quotas, rebalance, replication, snapshots, stripes,
 };
 use std::path::Path;
@@ -76,7 +76,7 @@ impl Server {
     /// Whether this node is the primary of the first set in this epoch, and admits requests.
     pub fn serves_in(&self, epoch: u64) -> bool {
         let state = self.volume.lock();
-        let brickfs_server::brick::volume::Slot::Open(engine) = &state.sets[0] else { return false };
+        let brickfs_volume::Slot::Open(engine) = &state.sets[0] else { return false };
         engine.epoch() == epoch && engine.check_available().is_ok()
     }
 }

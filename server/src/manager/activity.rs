@@ -3,7 +3,6 @@
 
 use crate::brick::activity::report::MountRelease;
 use crate::brick::host::mounts::EVICTION_TIMEOUT;
-use crate::brick::volume::sessions::writeback::SYNC_WAITS;
 use crate::manager::Manager;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::figures;
@@ -13,6 +12,7 @@ use brickfs_common::activity::{ActivityReport, MOUNTS_MAX, MountVersion, Unanswe
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, VolumeId};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_volume::sessions::writeback::SYNC_WAITS;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,6 @@
 //! conversion outlives its `brickctl`. The cluster state knows nothing of it before that. After a restart of `brickd`, the
 //! operator repeats the command.
 
-use crate::brick::store::adopt::{self, Adoption, Progress};
-use crate::brick::store::format::{BrickIdentity, read_identity};
 use crate::manager::brick_path::{BrickPath, locate_brick};
 use crate::manager::create::{self, Order, Site};
 use crate::manager::node::Node;
@@ -15,6 +13,8 @@ use brickfs_common::cluster::command::{Command, CreateVolume, apply};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::VolumeId;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_store::adopt::{self, Adoption, Progress};
+use brickfs_store::format::{BrickIdentity, read_identity};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

@@ -7,7 +7,6 @@
 //! A node that hears nothing of the end finds out itself, by giving the create up under the id of its command.
 
 use crate::brick::host::status::BrickStatus;
-use crate::brick::records::findings;
 use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::addresses::Announcement;
 use crate::manager::adoption;
@@ -32,6 +31,7 @@ use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBr
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_proto::v1::BricksRequest;
+use brickfs_records::findings;
 use futures::future::join_all;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -2,8 +2,6 @@
 //! directory can be made or is empty, whose it is, and that no other brick is in or around it. Nothing
 //! here changes anything.
 
-use crate::brick::store::adopt::is_glusterfs_brick;
-use crate::brick::store::format::{DOT_DIR, read_identity};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{check_apart, is_normal_path};
 use brickfs_common::cluster::map::MemberMap;
@@ -11,6 +9,8 @@ use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::BrickId;
 use brickfs_common::snapshot::drained;
 use brickfs_common::volume_spec::{is_node_name, shorten};
+use brickfs_store::adopt::is_glusterfs_brick;
+use brickfs_store::format::{DOT_DIR, read_identity};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};

@@ -2,7 +2,6 @@
 //! each lease at least every 5 s. If one node hears a mount much later than a primary's node last did, the mount is alive and
 //! its path to the primary is broken. This needs no help from the mount.
 
-use crate::brick::volume::sessions::contacts::{Contact, Contacts};
 use crate::manager::bricks::Bricks;
 use crate::manager::reports::name_of;
 use brickfs_common::cluster::client_paths::{BROKEN_PATHS_SHOWN, BrokenPath};
@@ -10,6 +9,7 @@ use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{ClientId, NodeId, VolumeId};
 use brickfs_host::client_lease::client_lease;
+use brickfs_volume::sessions::contacts::{Contact, Contacts};
 use std::collections::{BTreeMap, HashMap};
 
 /// The last messages of a dead mount to two nodes lie up to one renewal interval apart. A larger gap is a broken path.

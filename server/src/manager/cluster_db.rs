@@ -7,9 +7,9 @@
 //! asked for before it began. After a sync that failed nobody knows what is on the disk: every later one
 //! fails too.
 
-use crate::brick::store::sled_db;
 use crate::manager::reserve;
 use anyhow::Context as _;
+use brickfs_store::sled_db;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};

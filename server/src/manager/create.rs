@@ -1,8 +1,6 @@
 //! Makes a volume: every check of every brick first, then a record of what is about to be made, then the
 //! bricks, then the command. What an interrupted or failed create leaves is put away by that record.
 
-use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise, read_identity};
-use crate::brick::store::images::btrfs;
 use crate::manager::CommandId;
 use crate::manager::brick_path::{BrickPath, CheckedBrick, check_brick, check_each_other, parse_brick};
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
@@ -14,6 +12,8 @@ use brickfs_common::cluster::state::{ClusterState, NodeRole, VolumeState};
 use brickfs_common::cluster::voters::count_voters;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::volume_spec::shorten;
+use brickfs_store::format::{BrickIdentity, DOT_DIR, initialise, read_identity};
+use brickfs_store::images::btrfs;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};

@@ -2,7 +2,6 @@
 
 use crate::brick::activity::Activity;
 use crate::brick::host::status::BrickStatus;
-use crate::brick::set::replication::inspect::{Answer, MemberHealth, Question};
 use crate::manager::Manager;
 use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::health::{Purpose, assess};
@@ -22,6 +21,7 @@ use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, VolumeId};
 use brickfs_common::scrub::Phase;
 use brickfs_common::volume_spec::scrub_interval_ms;
+use brickfs_set::replication::inspect::{Answer, MemberHealth, Question};
 use std::fs;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant, SystemTime};

@@ -1,12 +1,12 @@
 //! Collects the facts for the verdict on health (`brickfs_common::health`) from all nodes. These functions block.
 
-use crate::brick::records::findings;
-use crate::brick::volume::sessions::contacts::Contacts;
 use crate::manager::brick_orders::{BrickOrder, ORDER_TIMEOUT};
 use crate::manager::{Manager, client_paths, reports};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::health::{BrickStatus, Cause, Fault, Observed, ObservedVolume, Verdict, judge};
 use brickfs_common::ids::{NodeId, VolumeId};
+use brickfs_records::findings;
+use brickfs_volume::sessions::contacts::Contacts;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

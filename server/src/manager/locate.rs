@@ -1,12 +1,12 @@
 //! Answers `brickctl volume locate`.
 
-use crate::brick::set::Stop;
 use crate::manager::Manager;
 use anyhow::{anyhow, bail};
 use brickfs_common::errno::Errno;
 use brickfs_common::name::Name;
 use brickfs_common::stripes::Location;
 use brickfs_common::volume_spec::shorten;
+use brickfs_set::Stop;
 
 /// Where the object at `path`, from the volume's root, is stored.
 pub(super) fn run(manager: &Manager, name: &str, path: &str) -> anyhow::Result<Location> {

@@ -1,6 +1,5 @@
 //! Answers `brickctl volume quota`. These functions block.
 
-use crate::brick::set::Stop;
 use crate::manager::service::option;
 use crate::manager::{CommandId, Manager, locate};
 use anyhow::{Context as _, anyhow, ensure};
@@ -12,6 +11,7 @@ use brickfs_common::quota::report::{QuotaOrder, QuotaReport, QuotaRow, QuotaStat
 use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, QuotaAction, Quotas};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::shorten;
+use brickfs_set::Stop;
 
 /// A path as quotas store and show it.
 fn normalise(path: &str) -> String {

@@ -10,7 +10,6 @@
 //! What is refused is refused before a disk is touched. A record whose end nobody hears of is ended as that of a create. A
 //! disk that was made ready for a reset that never came is taken by the next one.
 
-use crate::brick::store::format::{BrickIdentity, read_identity};
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::brick_path::{BrickPath, check_brick, check_brick_but, parse_brick};
 use crate::manager::create::{make_brick, node_names, undo};
@@ -25,6 +24,7 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::volume_spec::shorten;
+use brickfs_store::format::{BrickIdentity, read_identity};
 use std::path::Path;
 use std::sync::PoisonError;
 

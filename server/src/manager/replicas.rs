@@ -3,7 +3,6 @@
 //! New bricks are created like those of any add-brick, and the ordinary catch-up fills them. Before bricks are removed, the
 //! nodes examine the ones that stay, because the map may not know yet that one of them is dead or out of date.
 
-use crate::brick::lifecycle::conversion::{ROOM_BYTES, check_complete};
 use crate::manager::brick_path::parse_brick;
 use crate::manager::create::{Site, place_bricks};
 use crate::manager::heal::precheck::{Change, require_agreement};
@@ -22,6 +21,7 @@ use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::volume_spec::lease_ms;
+use brickfs_lifecycle::conversion::{ROOM_BYTES, check_complete};
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::Duration;

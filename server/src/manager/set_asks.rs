@@ -1,8 +1,6 @@
 //! What members of sets ask the cluster for: a change of their set's membership. The machines ask with each tick until the
 //! map shows it, so an ask may be lost, and one that is under way is not asked again.
 
-use crate::brick::set::replication::SetAsk;
-use crate::brick::volume::BoxFuture;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::peers::reach::DEAF_AFTER;
 use brickfs_common::cluster::command::{ChangeSet, Command, SetAt};
@@ -12,6 +10,8 @@ use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::{SetChange, apply_change};
 use brickfs_common::snapshot::healing::delays_join;
+use brickfs_set::replication::SetAsk;
+use brickfs_volume::BoxFuture;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::Semaphore;

@@ -10,11 +10,6 @@
 //!
 //! Each arrow is durable before the next one, and each start goes on where the last one ended.
 
-use crate::brick::lifecycle::open::LocalMachine;
-use crate::brick::lifecycle::ways::{AskManager, Ways};
-use crate::brick::set::replication::SetAsk;
-use crate::brick::volume::Propose;
-use crate::brick::volume::rebalance::driver::AskResize;
 use crate::config::Config;
 use crate::manager::ca_rotation::{self, staging::Staging};
 use crate::manager::care;
@@ -45,8 +40,13 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClusterId, NodeId};
 use brickfs_common::versions::Versions;
+use brickfs_lifecycle::open::LocalMachine;
+use brickfs_lifecycle::ways::{AskManager, Ways};
+use brickfs_set::replication::SetAsk;
 use brickfs_transport::same_host::polling::Activity;
 use brickfs_transport::security::trust::serial_for;
+use brickfs_volume::Propose;
+use brickfs_volume::rebalance::driver::AskResize;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};

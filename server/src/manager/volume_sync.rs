@@ -1,13 +1,13 @@
 //! `volume sync`: makes all changes that a volume has acknowledged durable. It stands in for syncfs(2), which the kernel does
 //! not pass to a mount.
 
-use crate::brick::volume::data::fsync;
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::{Manager, activity};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::SetId;
 use brickfs_common::volume_spec::has_checksums;
+use brickfs_volume::data::fsync;
 use futures::executor::block_on;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -7,7 +7,7 @@ use brickfs_common::attr::Kind;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::with_piece;
-use brickfs_server::brick::records::meta::Meta;
+use brickfs_records::meta::Meta;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The names of the objects whose home is this set.

@@ -5,7 +5,7 @@ use crate::disk::content::PAGE_BYTES;
 use crate::disk::take_marks;
 use crate::process::Node;
 use brickfs_common::ids::SetId;
-use brickfs_server::brick::store::checksums::Checksums;
+use brickfs_store::checksums::Checksums;
 
 fn ledgers(cluster: &Cluster) -> Vec<(&Node, SetId, Checksums)> {
     let mut all = Vec::new();

@@ -11,9 +11,9 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::quota::{Project, Totals, Usage, charge};
 use brickfs_common::stripes::with_piece;
-use brickfs_server::brick::set::SetEngine;
-use brickfs_server::brick::set::quotas::tags;
-use brickfs_server::brick::volume::quotas::surveys;
+use brickfs_set::SetEngine;
+use brickfs_set::quotas::tags;
+use brickfs_volume::quotas::surveys;
 
 /// Tagging or counting that has not ended, if there is any.
 pub fn unrest(cluster: &Cluster) -> Option<String> {

@@ -11,8 +11,8 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::snapshot::Snapshot;
 use brickfs_common::snapshot::drained;
 use brickfs_common::snapshot::healing::missing;
-use brickfs_server::brick::lifecycle::snapshots::stage_restore;
-use brickfs_server::brick::store::renew::find_brick;
+use brickfs_lifecycle::snapshots::stage_restore;
+use brickfs_store::renew::find_brick;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

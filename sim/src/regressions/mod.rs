@@ -11,10 +11,10 @@ mod restarts;
 use super::manager::BLOCK_BYTES;
 use super::script::*;
 use brickfs_common::membership::transition::SetChange;
+use brickfs_lifecycle::upkeep;
+use brickfs_records::effect::{Effect, Note, Step};
 use brickfs_replication::message::{Message, ToMember};
-use brickfs_server::brick::lifecycle::upkeep;
-use brickfs_server::brick::records::effect::{Effect, Note, Step};
-use brickfs_server::brick::volume::stripes::pieces::Action;
+use brickfs_volume::stripes::pieces::Action;
 
 /// The disk keeps all changes of metadata, but not their log records.
 const UNLOGGED: Kept = Kept::Part { changes: usize::MAX, data: false };

@@ -4,7 +4,7 @@ use super::*;
 use crate::manager;
 use brickfs_common::cluster::command::ResizeAction;
 use brickfs_common::fop::WriteFlags;
-use brickfs_server::brick::volume::rebalance::calls::Call;
+use brickfs_volume::rebalance::calls::Call;
 use std::collections::BTreeSet;
 
 /// Adds a set, and unlinks the files of a directory while the sweep's claims for them are held.

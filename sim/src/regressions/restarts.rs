@@ -2,11 +2,11 @@
 
 use super::*;
 use brickfs_common::ids::Gfid;
+use brickfs_records::handover::HandoverStep;
 use brickfs_replication::key::Key;
-use brickfs_server::brick::records::handover::HandoverStep;
-use brickfs_server::brick::set::SetEngine;
-use brickfs_server::brick::set::admission::rules;
-use brickfs_server::brick::set::commit::Change;
+use brickfs_set::SetEngine;
+use brickfs_set::admission::rules;
+use brickfs_set::commit::Change;
 use std::sync::Arc;
 
 /// Kills a node at each of its system calls during the call that `prepare` returns. The node is back before it is evicted.

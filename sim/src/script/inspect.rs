@@ -3,10 +3,10 @@
 use super::*;
 use crate::disk::Fs;
 use crate::server;
-use brickfs_server::brick::records::effect::{Effect, Stamp, Step};
-use brickfs_server::brick::set::Stop;
-use brickfs_server::brick::store::checksums::Checksums;
-use brickfs_server::brick::volume::recovery::{scan_job, transactions};
+use brickfs_records::effect::{Effect, Stamp, Step};
+use brickfs_set::Stop;
+use brickfs_store::checksums::Checksums;
+use brickfs_volume::recovery::{scan_job, transactions};
 
 impl Stage<'_> {
     /// What a set's brick stores.

@@ -29,7 +29,7 @@ pub(super) use super::scenario::Scenario;
 pub(super) use brickfs_common::errno::Errno;
 pub(super) use brickfs_common::fop::{Fop, ObjectRef};
 pub(super) use brickfs_common::ids::SetId;
-pub(super) use brickfs_server::brick::volume::{PeerCall, PeerReply};
+pub(super) use brickfs_volume::{PeerCall, PeerReply};
 pub(super) use bricks::Kept;
 pub(super) use calls::{Op, object_of};
 

@@ -4,10 +4,10 @@ use super::support::*;
 use brickfs_common::jobs::{JobKind, JobStatus};
 use brickfs_replication::heal::portion::{compare_digests, compare_portions};
 use brickfs_replication::key::Key;
-use brickfs_server::brick::set::Stop;
-use brickfs_server::brick::set::replication::comparison::{Ask, Purpose, Reply, SessionId};
-use brickfs_server::brick::set::replication::inspect::{Answer, Question, answer_heal};
-use brickfs_server::brick::store::walker::Walker;
+use brickfs_set::Stop;
+use brickfs_set::replication::comparison::{Ask, Purpose, Reply, SessionId};
+use brickfs_set::replication::inspect::{Answer, Question, answer_heal};
+use brickfs_store::walker::Walker;
 
 fn try_step(stage: &Stage, node: usize, ask: Ask) -> Result<Reply, Stop> {
     let (volume, brick) = (stage.process(node).server().unwrap().volume, stage.map().sets[0].members[node].brick);

@@ -6,8 +6,8 @@ use crate::script::*;
 use brickfs_common::health::Cause;
 use brickfs_common::membership::left::LeftReason;
 use brickfs_replication::message::Message;
-use brickfs_server::brick::store::fs;
-use brickfs_server::brick::store::posix::handle_path;
+use brickfs_store::fs;
+use brickfs_store::posix::handle_path;
 use rustix::fs::{Mode, OFlags};
 
 fn delete(stage: &Stage, node: usize, path: &str) {

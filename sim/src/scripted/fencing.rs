@@ -8,9 +8,9 @@ use brickfs_common::fop::{Answer, FEATURE_NO_LOCKS, FopReply, OwnedLock, WriteFl
 use brickfs_common::lock_proofs::FEATURE_LOCK_PROOFS;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use brickfs_common::stripes::{DISCARD_TAIL, FENCE_GET_TOKEN, FENCE_NEW_TOKEN};
-use brickfs_server::brick::volume::Slot;
-use brickfs_server::brick::volume::sessions::handshake;
-use brickfs_server::brick::volume::stripes::pieces::Action;
+use brickfs_volume::Slot;
+use brickfs_volume::sessions::handshake;
+use brickfs_volume::stripes::pieces::Action;
 
 /// The client that takes over a lock, and makes the stage's own calls.
 const NEXT: usize = 0;
@@ -145,7 +145,7 @@ fn the_record_of_a_term_is_healed_and_leaves_the_root_alone() {
             stage.boot(former);
             stage.rest();
             let volume = stage.process(former).server().unwrap().volume;
-            let name = brickfs_server::brick::records::lock_term::LOCK_TERM_XATTR;
+            let name = brickfs_records::lock_term::LOCK_TERM_XATTR;
             assert!(volume.lock().brick(set).unwrap().store().xattr(&ROOT.gfid, name).is_ok());
         }
         assert_eq!(ctime(), before);

@@ -6,11 +6,11 @@ use crate::disk::{Failure, brick_path};
 use crate::{manager, oracle};
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::snapshot::Snapshot;
-use brickfs_server::brick::images::Reply as ImageReply;
-use brickfs_server::brick::store::checksums::Checksums;
-use brickfs_server::brick::store::fs;
-use brickfs_server::brick::store::images::path_of;
-use brickfs_server::brick::store::posix::handle_path;
+use brickfs_store::checksums::Checksums;
+use brickfs_store::fs;
+use brickfs_store::images::path_of;
+use brickfs_store::posix::handle_path;
+use brickfs_volume::images::Reply as ImageReply;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 

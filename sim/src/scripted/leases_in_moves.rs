@@ -4,8 +4,8 @@ use super::leases::{is_cached, lease, mount, open_locally, stat};
 use crate::mount::Mount;
 use crate::script::*;
 use brickfs_common::fop::Answer;
-use brickfs_server::brick::records::effect::Item;
-use brickfs_server::brick::volume::rebalance::calls::Call as ElasticCall;
+use brickfs_records::effect::Item;
+use brickfs_volume::rebalance::calls::Call as ElasticCall;
 use futures::FutureExt as _;
 use std::time::Duration;
 

@@ -113,7 +113,7 @@ fn cost_of_outage(blocks: u64, ahead: usize) -> u64 {
         let volume = stage.process(ahead).server().unwrap().volume;
         for _ in 0..4 {
             stage.sleep(1_000);
-            brickfs_server::brick::set::replication::durability::flush_changed(&volume);
+            brickfs_set::replication::durability::flush_changed(&volume);
         }
         _ = [0, 1].map(|node| stage.lose_power(node, Kept::Nothing));
         let heals = stage.lose(body!(Replica(_, Message::Here)));

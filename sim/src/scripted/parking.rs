@@ -3,11 +3,11 @@
 use crate::manager::BLOCK_BYTES;
 use crate::script::*;
 use brickfs_common::fop::{Answer, WriteFlags};
-use brickfs_server::brick::set::admission::rules::{self, Verdict, wait_if};
-use brickfs_server::brick::set::commit::Change;
-use brickfs_server::brick::set::{SetEngine, Stop};
-use brickfs_server::brick::volume::rebalance::calls::Call as ElasticCall;
-use brickfs_server::brick::volume::stripes::pieces::Action;
+use brickfs_set::admission::rules::{self, Verdict, wait_if};
+use brickfs_set::commit::Change;
+use brickfs_set::{SetEngine, Stop};
+use brickfs_volume::rebalance::calls::Call as ElasticCall;
+use brickfs_volume::stripes::pieces::Action;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 

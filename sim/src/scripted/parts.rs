@@ -3,8 +3,8 @@
 use crate::disk::brick_path;
 use crate::manager::BLOCK_BYTES;
 use crate::script::*;
-use brickfs_server::brick::store::fs;
-use brickfs_server::brick::store::posix::parts::part_path;
+use brickfs_store::fs;
+use brickfs_store::posix::parts::part_path;
 
 /// Creates striped files on set 0, and returns their parts on set 1.
 fn make_parts(stage: &Stage, count: usize) -> Vec<ObjectRef> {

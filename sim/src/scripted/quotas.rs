@@ -6,10 +6,10 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::fop::{Making, RenameFlags, WriteFlags};
 use brickfs_common::jobs::JobKind;
 use brickfs_common::quota::{Limits, QuotaAction};
-use brickfs_server::brick::records::stripe_record::{Intent, Record};
-use brickfs_server::brick::set::quotas::lost;
-use brickfs_server::brick::volume::quotas::calls::{Call, Reply};
-use brickfs_server::brick::volume::stripes::pieces::Action;
+use brickfs_records::stripe_record::{Intent, Record};
+use brickfs_set::quotas::lost;
+use brickfs_volume::quotas::calls::{Call, Reply};
+use brickfs_volume::stripes::pieces::Action;
 
 const MIB: u64 = 1 << 20;
 
@@ -340,7 +340,7 @@ fn no_call_of_the_tagging_lists_more_of_a_larger_directory() {
             while let Some(after) = next {
                 stage.take_counts(0);
                 let reply = stage.ask(0, PeerCall::Quota(Call::TagEntries { step, dir: dir.gfid, after }.into()));
-                let Ok(brickfs_server::brick::volume::PeerReply::Quota(reply)) = reply else { panic!("{reply:?}") };
+                let Ok(brickfs_volume::PeerReply::Quota(reply)) = reply else { panic!("{reply:?}") };
                 let Reply::Next(after) = *reply else { panic!("{reply:?}") };
                 (next, most) = (after, most.max(stage.take_counts(0).entries));
             }

@@ -2,8 +2,8 @@
 
 use super::support::*;
 use brickfs_common::fop::Making;
-use brickfs_server::brick::volume::PeerCall;
-use brickfs_server::brick::volume::rebalance::calls::Call;
+use brickfs_volume::PeerCall;
+use brickfs_volume::rebalance::calls::Call;
 
 /// Both bricks of the only node lose power, but only set 0 loses its unsynced changes. The node is booted again.
 fn lose_set_0(stage: &Stage) {

@@ -8,7 +8,7 @@ use crate::manager;
 use crate::oracle::bricks::native_names;
 use crate::scenario::Resizing;
 use brickfs_common::fop::{Answer, FopReply};
-use brickfs_server::brick::volume::rebalance::calls::{Call, Reply};
+use brickfs_volume::rebalance::calls::{Call, Reply};
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::time::sleep;

@@ -5,11 +5,11 @@ use super::leases::{is_cached, lease, mount, stat};
 use super::support::*;
 use crate::manager;
 use brickfs_common::jobs::{JobKind, JobStatus};
-use brickfs_server::brick::records::set_xattrs::{RESIZE_XATTR, SCAN_XATTR};
-use brickfs_server::brick::volume::checkpoints::Checkpoints;
-use brickfs_server::brick::volume::rebalance::Site;
-use brickfs_server::brick::volume::rebalance::calls::{Call, Cursor, Reply};
-use brickfs_server::brick::volume::recovery::scan_pass::SetScan;
+use brickfs_records::set_xattrs::{RESIZE_XATTR, SCAN_XATTR};
+use brickfs_volume::checkpoints::Checkpoints;
+use brickfs_volume::rebalance::Site;
+use brickfs_volume::rebalance::calls::{Call, Cursor, Reply};
+use brickfs_volume::recovery::scan_pass::SetScan;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -372,7 +372,7 @@ fn a_name_in_doubt_does_not_wait_for_the_scan_to_reach_it() {
 
 #[test] // PROTOCOL 28
 fn subdirectories_are_counted_exactly_while_they_change() {
-    use brickfs_server::brick::set::directories::subdir_count::SubdirCount;
+    use brickfs_set::directories::subdir_count::SubdirCount;
     for (sets, error) in [(1, 0), (1, 3), (2, 0), (2, 3)] {
         play(volume(sets, 1), |stage| {
             let dir = stage.mkdir(stage.name(ROOT, 0));
@@ -408,7 +408,7 @@ fn a_check_of_striped_files_outlasts_a_switchover() {
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
             stage.cluster.rules.end(late, true);
         };
-        let check = brickfs_server::brick::volume::stripes::inquiry::check(&volume);
+        let check = brickfs_volume::stripes::inquiry::check(&volume);
         let (faults, ()) = stage.block_on(futures::future::join(check, release));
         assert!(faults.is_empty(), "{faults:?}");
     });

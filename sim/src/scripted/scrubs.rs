@@ -4,8 +4,8 @@ use super::support::*;
 use crate::disk::content::Corruption::{BadSector, FlippedByte};
 use brickfs_common::health::BrickStatus;
 use brickfs_common::scrub::Cursor;
-use brickfs_server::brick::set::scrub::{Batch, Reader, describe};
-use brickfs_server::brick::store::checksums::Checkpoint;
+use brickfs_set::scrub::{Batch, Reader, describe};
+use brickfs_store::checksums::Checkpoint;
 use std::time::Duration;
 
 /// Less than a page, so writing it again does not replace a bad sector.
@@ -124,7 +124,7 @@ fn a_ledger_counts_as_building_until_the_existing_data_is_hashed() {
 
 #[test]
 fn a_brick_without_replicas_names_its_files() {
-    use brickfs_server::brick::set::replication::inspect::{Answer, Question, answer_heal};
+    use brickfs_set::replication::inspect::{Answer, Question, answer_heal};
     with_file(|stage, file| {
         let (volume, brick) = (stage.process(0).server().unwrap().volume, stage.map().sets[0].primary);
         let question = Question::Paths(vec![brickfs_replication::key::Key::Object { gfid: file.gfid }]);

@@ -8,13 +8,13 @@ use crate::mistakes::Mistake;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::map::VolumeMap;
-use brickfs_server::brick::lifecycle::checksums;
-use brickfs_server::brick::lifecycle::snapshots::stage_restore;
-use brickfs_server::brick::set::snapshots::Order;
-use brickfs_server::brick::store::checksums::Checkpoint;
-use brickfs_server::brick::store::fs;
-use brickfs_server::brick::store::images::{path_of, swap};
-use brickfs_server::brick::volume::snapshots::Call;
+use brickfs_lifecycle::checksums;
+use brickfs_lifecycle::snapshots::stage_restore;
+use brickfs_set::snapshots::Order;
+use brickfs_store::checksums::Checkpoint;
+use brickfs_store::fs;
+use brickfs_store::images::{path_of, swap};
+use brickfs_volume::snapshots::Call;
 use std::time::Duration;
 
 fn ask_for_snapshot(stage: &Stage, allows_copy: bool) {

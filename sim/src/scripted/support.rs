@@ -1,7 +1,7 @@
 //! Steps that several scripts have in common.
 
 pub(super) use crate::script::*;
-pub(super) use brickfs_server::brick::records::effect::{Item, Place, Step};
+pub(super) use brickfs_records::effect::{Item, Place, Step};
 use std::sync::atomic::Ordering;
 
 pub const LOST_AND_FOUND: Entry = (ROOT, "lost+found");

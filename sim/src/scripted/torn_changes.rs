@@ -1,10 +1,10 @@
 //! A disk keeps only the first part of a name operation in a power loss. The tests try every such part (PROTOCOL 8).
 
 use super::support::*;
-use brickfs_server::brick::set::admission::rules;
-use brickfs_server::brick::set::commit::Change;
-use brickfs_server::brick::set::{SetEngine, Stop};
-use brickfs_server::brick::volume::rebalance::calls::Call;
+use brickfs_set::admission::rules;
+use brickfs_set::commit::Change;
+use brickfs_set::{SetEngine, Stop};
+use brickfs_volume::rebalance::calls::Call;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 

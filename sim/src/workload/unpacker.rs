@@ -14,7 +14,7 @@ use crate::mount::Mount;
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};
-use brickfs_server::brick::volume::sessions::writeback;
+use brickfs_volume::sessions::writeback;
 use std::cell::Cell;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

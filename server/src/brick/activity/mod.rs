@@ -7,7 +7,6 @@ pub mod paths;
 mod recent;
 pub mod report;
 
-use crate::brick::set::Stop;
 use brickfs_common::activity::operations::{OperationStats, name_of};
 use brickfs_common::activity::{Origin, Traffic};
 use brickfs_common::cluster::map::VolumeMap;
@@ -17,6 +16,7 @@ use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::name::Name;
 use brickfs_common::stripes::with_piece;
 use brickfs_common::writeback::Failures;
+use brickfs_set::Stop;
 use lru::LruCache;
 use paths::Hint;
 use recent::Recent;

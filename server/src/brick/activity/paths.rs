@@ -4,10 +4,10 @@
 //! Otherwise the brick is searched for that inode, like `find -inum`, for a limited time.
 
 use super::Activity;
-use crate::brick::store::format::DOT_DIR;
-use crate::brick::store::posix::handle_path;
-use crate::brick::volume::Volume;
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_store::format::DOT_DIR;
+use brickfs_store::posix::handle_path;
+use brickfs_volume::Volume;
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags};
 use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;

@@ -1,8 +1,6 @@
 //! Turns the counters of a volume, its open files and its locks into this node's part of an `ActivityReport`.
 
 use super::{Activity, Mount};
-use crate::brick::volume::Volume;
-use crate::brick::volume::sessions::clients::Client;
 use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::activity::{
     ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, LeaseCounts, LockReport, MountReport, Traffic, View,
@@ -10,6 +8,8 @@ use brickfs_common::activity::{
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClientId, NodeId, SetId};
+use brickfs_volume::Volume;
+use brickfs_volume::sessions::clients::Client;
 use std::collections::{BTreeMap, HashMap};
 
 /// A connected mount, with its release and the newest protocol version that it speaks.

@@ -3,14 +3,14 @@
 //! The brick is opened for each question. Its directory is locked meanwhile, so a `volume start` waits for the answer.
 
 use super::{Host, lock};
-use crate::brick::lifecycle::conversion::{lock_brick, open_complete};
-use crate::brick::records::findings;
-use crate::brick::set::Stop;
-use crate::brick::set::replication::comparison::{Ask, Reply};
-use crate::brick::set::replication::inspect::{Answer, Question, answer_closed};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::health::Cause;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use brickfs_lifecycle::conversion::{lock_brick, open_complete};
+use brickfs_records::findings;
+use brickfs_set::Stop;
+use brickfs_set::replication::comparison::{Ask, Reply};
+use brickfs_set::replication::inspect::{Answer, Question, answer_closed};
 use std::path::Path;
 use std::time::Duration;
 

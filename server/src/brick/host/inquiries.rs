@@ -2,12 +2,6 @@
 //! any node, block until the answers are in, and change nothing. An error names the set that did not answer.
 
 use crate::brick::host::Host;
-use crate::brick::set::Stop;
-use crate::brick::volume::Volume;
-use crate::brick::volume::quotas::surveys;
-use crate::brick::volume::rebalance::inquiry;
-use crate::brick::volume::rebalance::inquiry::Answered;
-use crate::brick::volume::stripes;
 use brickfs_common::cluster::elastic::{SetFacts, Skipped, Survey};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{SetId, VolumeId};
@@ -16,6 +10,12 @@ use brickfs_common::name::Name;
 use brickfs_common::quota::report::QuotaReport;
 use brickfs_common::quota::{Project, Quotas};
 use brickfs_common::stripes::Location;
+use brickfs_set::Stop;
+use brickfs_volume::Volume;
+use brickfs_volume::quotas::surveys;
+use brickfs_volume::rebalance::inquiry;
+use brickfs_volume::rebalance::inquiry::Answered;
+use brickfs_volume::stripes;
 use futures::executor::block_on;
 use std::collections::{BTreeMap, BTreeSet};
 

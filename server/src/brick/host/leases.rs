@@ -8,9 +8,9 @@
 //! 11 s after its previous one. Such a call ends the session, and the next handshake asks every shard.
 
 use super::lock;
-use crate::brick::volume::Volume;
 use brickfs_common::ids::ClientId;
 use brickfs_host::client_lease::client_lease;
+use brickfs_volume::Volume;
 use std::collections::HashMap;
 use std::sync::Mutex;
 use std::time::Duration;

@@ -42,11 +42,6 @@ pub use served::{Served, Unsettled};
 pub use shard::{ANSWER_TIMEOUT, Shard};
 pub use silence::Silence;
 
-use crate::brick::images::{self, Images};
-use crate::brick::lifecycle::ways::Ways;
-use crate::brick::set::Stop;
-use crate::brick::set::replication::MemberMessage;
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply};
 use crate::workers::Scheduler;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::internal::is_internal;
@@ -57,6 +52,11 @@ use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
 use brickfs_common::quota::report::HAS_QUOTAS;
 use brickfs_common::snapshot::serving::add_standbys;
 use brickfs_common::snapshot::split_name;
+use brickfs_lifecycle::ways::Ways;
+use brickfs_set::Stop;
+use brickfs_set::replication::MemberMessage;
+use brickfs_volume::images::{self, Images};
+use brickfs_volume::{BoxFuture, PeerCall, PeerReply};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -69,7 +69,7 @@ pub struct Host {
     /// The file with the node's key and certificate, for mounts on this machine.
     pub identity_path: String,
     /// The comparisons of bricks whose volumes are stopped.
-    pub closed_comparisons: crate::brick::set::replication::comparison::Sessions,
+    pub closed_comparisons: brickfs_set::replication::comparison::Sessions,
     context: Arc<Context>,
     nodes: Mutex<Nodes>,
     table: Mutex<Table>,

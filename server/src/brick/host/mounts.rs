@@ -7,14 +7,14 @@
 use super::{Host, Served};
 use crate::brick::activity::report::Holdings;
 use crate::brick::activity::{Activity, paths};
-use crate::brick::volume::Volume;
-use crate::brick::volume::sessions::contacts::Contacts;
-use crate::brick::volume::sessions::writeback;
 use anyhow::{Context as _, bail};
 use brickfs_common::activity::{ActivityReport, LeaseCounts, View};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClientId, Gfid, VolumeId};
 use brickfs_common::writeback::Failures;
+use brickfs_volume::Volume;
+use brickfs_volume::sessions::contacts::Contacts;
+use brickfs_volume::sessions::writeback;
 use futures::executor::block_on;
 use futures::future::join_all;
 use std::sync::Arc;

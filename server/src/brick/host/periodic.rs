@@ -2,12 +2,12 @@
 //! two ticks, and extends its clients' leases by that much.
 
 use super::{Served, Shard, lock};
-use crate::brick::lifecycle::{checksums, slots, upkeep};
-use crate::brick::store::checksums::Checkpoint;
-use crate::brick::volume::rebalance::driver;
-use crate::brick::volume::recovery::transactions;
-use crate::brick::volume::replication::leaseless_reads;
-use crate::brick::volume::{quotas, snapshots, stripes};
+use brickfs_lifecycle::{checksums, slots, upkeep};
+use brickfs_store::checksums::Checkpoint;
+use brickfs_volume::rebalance::driver;
+use brickfs_volume::recovery::transactions;
+use brickfs_volume::replication::leaseless_reads;
+use brickfs_volume::{quotas, snapshots, stripes};
 use futures::executor::block_on;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

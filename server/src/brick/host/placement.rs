@@ -8,12 +8,12 @@
 //! first shard, until the next time.
 
 use super::{Shard, lock};
-use crate::brick::store::images::btrfs::device_of;
-use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::CallHeader;
 use brickfs_common::ids::{ClientId, NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
+use brickfs_store::images::btrfs::device_of;
+use brickfs_volume::Slot;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 

@@ -4,12 +4,12 @@
 //! fails a real request. So a set whose disks all fail while it is idle needs no reset afterwards.
 
 use super::lock;
-use crate::brick::set::replication::status::report_if_emptied;
-use crate::brick::store::format::DOT_DIR;
-use crate::brick::volume::Volume;
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::SetId;
+use brickfs_set::replication::status::report_if_emptied;
+use brickfs_store::format::DOT_DIR;
+use brickfs_volume::Volume;
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -3,16 +3,16 @@
 
 use super::{Host, Served, lock, probes};
 use crate::brick::host::status::{BrickStatus, brick_status};
-use crate::brick::lifecycle::checksums;
-use crate::brick::lifecycle::ways::AskRestore;
-use crate::brick::set::replication::inspect;
-use crate::brick::set::replication::inspect::{Answer, Question};
-use crate::brick::set::{Stop, scrub};
-use crate::brick::store::checksums::{Checkpoint, Checksums};
-use crate::brick::volume::{Slot, Volume};
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_common::volume_spec::{ReadCheck, has_checksums, read_check_of};
+use brickfs_lifecycle::checksums;
+use brickfs_lifecycle::ways::AskRestore;
+use brickfs_set::replication::inspect;
+use brickfs_set::replication::inspect::{Answer, Question};
+use brickfs_set::{Stop, scrub};
+use brickfs_store::checksums::{Checkpoint, Checksums};
+use brickfs_volume::{Slot, Volume};
 use futures::executor::block_on;
 use futures::future::join_all;
 

@@ -10,13 +10,13 @@
 //! in checks, not read from the clock, so a process that was suspended does not blame its disks.
 
 use super::{Served, lock};
-use crate::brick::lifecycle::ways::AskManager;
-use crate::brick::set::replication::SetAsk;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::ids::NodeId;
 use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::volume_spec::lease_ms;
+use brickfs_lifecycle::ways::AskManager;
+use brickfs_set::replication::SetAsk;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;

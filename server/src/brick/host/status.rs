@@ -1,12 +1,12 @@
 //! What a node reports of each of its bricks.
 
-use crate::brick::set::quotas::lost;
-use crate::brick::set::replication::status::describe;
-use crate::brick::volume::Slot;
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::NodeId;
 use brickfs_common::jobs::JobStatus;
+use brickfs_set::quotas::lost;
+use brickfs_set::replication::status::describe;
+use brickfs_volume::Slot;
 
 pub use brickfs_common::health::{BrickStatus, Readiness};
 

@@ -2,11 +2,6 @@
 
 use super::volume_tests::{CLIENT, HERE, make, open_volume, ways};
 use super::{Host, Unsettled, lock};
-use crate::brick::lifecycle::ways::Ways;
-use crate::brick::store::format::{BrickIdentity, initialise};
-use crate::brick::volume::pipeline;
-use crate::brick::volume::request::Request;
-use crate::brick::volume::{Ran, Volume};
 use crate::workers::EventLoop;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
@@ -15,6 +10,11 @@ use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId};
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::membership::recall::begin_recall;
 use brickfs_common::name::Name;
+use brickfs_lifecycle::ways::Ways;
+use brickfs_store::format::{BrickIdentity, initialise};
+use brickfs_volume::pipeline;
+use brickfs_volume::request::Request;
+use brickfs_volume::{Ran, Volume};
 use futures::executor::block_on;
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -112,7 +112,7 @@ fn a_retry_finds_its_result_after_a_restart_has_divided_the_sets() {
     let together = open_volume(1, map.clone(), HERE, &ways);
     let file = run(&together, 0, 1, create.clone()).unwrap().attr.unwrap();
     assert_eq!(file.home, SetId(1));
-    crate::brick::lifecycle::upkeep::stop(&together);
+    brickfs_lifecycle::upkeep::stop(&together);
 
     let events = EventLoop::start(None).unwrap();
     let host = start(&events, &map, ways);
@@ -147,7 +147,7 @@ fn a_power_loss_on_one_disk_has_the_other_disks_scanned_too() {
             (Name::new(text.clone()).unwrap(), Making::File { open: false, exclusive: true, truncate: false });
         run(&volume, 1, request, Fop::Make { parent, name, making, perm: 0o644, umask: 0 }).unwrap();
     }
-    crate::brick::lifecycle::upkeep::stop(&volume);
+    brickfs_lifecycle::upkeep::stop(&volume);
     // Only a scan removes the handle of a file without a name.
     let nameless = std::fs::File::open(dirs[1].path().join(&names[0])).unwrap();
     std::fs::remove_file(dirs[1].path().join(&names[0])).unwrap();

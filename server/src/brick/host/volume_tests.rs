@@ -1,17 +1,6 @@
 //! A volume with one set, of two copies or of one, of which the first is here, and nobody around it.
 
 use crate::brick::host::world::ThisNode;
-use crate::brick::lifecycle::open;
-use crate::brick::lifecycle::slots;
-use crate::brick::lifecycle::ways::Ways;
-use crate::brick::records::effect::{Claim, Item, Old, Place, Step};
-use crate::brick::set::Stop;
-use crate::brick::set::replication::{MemberMessage, SetAsk};
-use crate::brick::store::format::{BrickIdentity, DOT_DIR, initialise};
-use crate::brick::volume::pipeline::{self, hold_until_replicated};
-use crate::brick::volume::replication;
-use crate::brick::volume::request::{Outcome, Request};
-use crate::brick::volume::{BoxFuture, PeerCall, PeerReply, Volume};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
@@ -20,6 +9,17 @@ use brickfs_common::ids::{BrickId, ClientId, ClusterId, Gfid, NodeId, SetId, TxI
 use brickfs_common::layout::generation::Layout;
 use brickfs_common::membership::recall::begin_recall;
 use brickfs_common::name::Name;
+use brickfs_lifecycle::open;
+use brickfs_lifecycle::slots;
+use brickfs_lifecycle::ways::Ways;
+use brickfs_records::effect::{Claim, Item, Old, Place, Step};
+use brickfs_set::Stop;
+use brickfs_set::replication::{MemberMessage, SetAsk};
+use brickfs_store::format::{BrickIdentity, DOT_DIR, initialise};
+use brickfs_volume::pipeline::{self, hold_until_replicated};
+use brickfs_volume::replication;
+use brickfs_volume::request::{Outcome, Request};
+use brickfs_volume::{BoxFuture, PeerCall, PeerReply, Volume};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -116,7 +116,7 @@ fn no_reply_leaves_unconfirmed_because_its_replica_was_closed() {
     let volume = open_volume(1, make(dir.path()), HERE, &ways(&dir.path().join("notes"), &Arc::default()));
     let fop = Fop::GetAttr { object: ObjectRef { gfid: Gfid::ROOT, home: SetId(0) } };
     let request = Request::new(volume.clone(), CLIENT, 1, &CallHeader { request: 1, ..Default::default() }, fop);
-    volume.lock().sets[0] = crate::brick::volume::Slot::Failed("wiped".into());
+    volume.lock().sets[0] = brickfs_volume::Slot::Failed("wiped".into());
     assert!(matches!(hold_until_replicated(&request, Ok(FopReply::done(1))), Outcome::Reply(Err(Stop::Retry(_)))));
     assert!(!futures::executor::block_on(replication::driver::settle_reply(&volume, SetId(0))));
 }

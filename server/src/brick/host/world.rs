@@ -1,17 +1,17 @@
 //! The surroundings of a volume in a real `brickd`: the clock, threads, other nodes and the manager.
 
-use crate::brick::images::Images;
-use crate::brick::lifecycle::open::now;
-use crate::brick::lifecycle::ways::{AskRestore, Ways};
-use crate::brick::records::findings::{self, Finding};
-use crate::brick::set::Stop;
-use crate::brick::volume::{AskNode, BoxFuture, PeerCall, PeerReply, World};
 use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
+use brickfs_lifecycle::open::now;
+use brickfs_lifecycle::ways::{AskRestore, Ways};
+use brickfs_records::findings::{self, Finding};
+use brickfs_set::Stop;
+use brickfs_volume::images::Images;
+use brickfs_volume::{AskNode, BoxFuture, PeerCall, PeerReply, World};
 use futures::executor::block_on;
 use std::collections::HashMap;
 use std::path::PathBuf;

@@ -6,7 +6,6 @@
 //! with its root, and nothing else. A gfid that it knows from elsewhere, the volume's own root included, deciphers to one
 //! that no object has. So each call is checked, without a walk up a tree that has no way up from a file.
 
-use crate::brick::volume::namespace::permissions::NOBODY;
 use crate::security::grants::Grant;
 use aes::Aes128;
 use aes::cipher::{BlockDecrypt as _, BlockEncrypt as _, KeyInit as _};
@@ -17,6 +16,7 @@ use brickfs_common::ids::{ClientId, Gfid, GrantKey, NodeId};
 use brickfs_common::leases::{LeaseKey, LeaseRequest};
 use brickfs_common::stripes::{piece_of, with_piece};
 use brickfs_common::writeback::{Status, Tag};
+use brickfs_volume::namespace::permissions::NOBODY;
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

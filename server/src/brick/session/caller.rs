@@ -2,19 +2,19 @@
 
 use crate::brick::activity::Activity;
 use crate::brick::session::visitors::OPENS_MAX;
-use crate::brick::set::Stop;
-use crate::brick::set::leases::Recalls;
-use crate::brick::volume::Volume;
-use crate::brick::volume::namespace::{lookup, permissions};
-use crate::brick::volume::pipeline;
-use crate::brick::volume::replication::leaseless_reads;
-use crate::brick::volume::request::{Outcome, Request};
-use crate::brick::volume::sessions::leases::{self, Applicant};
-use crate::brick::volume::sessions::lock_table::LockOwner;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, Hello};
 use brickfs_common::ids::ClientId;
 use brickfs_common::leases::LeaseRequest;
+use brickfs_set::Stop;
+use brickfs_set::leases::Recalls;
+use brickfs_volume::Volume;
+use brickfs_volume::namespace::{lookup, permissions};
+use brickfs_volume::pipeline;
+use brickfs_volume::replication::leaseless_reads;
+use brickfs_volume::request::{Outcome, Request};
+use brickfs_volume::sessions::leases::{self, Applicant};
+use brickfs_volume::sessions::lock_table::LockOwner;
 use std::sync::Arc;
 
 /// See the module.

@@ -3,11 +3,11 @@
 use crate::brick::host::Silence;
 use crate::brick::session::access::Access;
 use crate::brick::session::memory::Taken;
-use crate::brick::set::leases::Recalls;
 use brickfs_common::fop::FopReply;
 use brickfs_common::leases::Grant;
 use brickfs_proto::convert::fops::ServerMessage;
 use brickfs_proto::v1::Reply;
+use brickfs_set::leases::Recalls;
 use brickfs_transport::same_host::SameHost;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};

@@ -8,11 +8,11 @@
 
 use super::queue::{Combine, Ender, Queue, ReplyTo, Request};
 use crate::brick::host::{Heard, Served};
-use crate::brick::volume::Volume;
-use crate::brick::volume::sessions::clients::Owner;
-use crate::brick::volume::sessions::handshake::{self, Accepted};
 use brickfs_common::fop::{Fop, Hello, OwnedLock};
 use brickfs_common::ids::{ClientId, Gfid, NodeId};
+use brickfs_volume::Volume;
+use brickfs_volume::sessions::clients::Owner;
+use brickfs_volume::sessions::handshake::{self, Accepted};
 use futures::future::try_join_all;
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;

@@ -3,7 +3,6 @@
 
 use crate::brick::session::access::Access;
 use crate::brick::session::memory::{Memory, OWN_BYTES, SHARED_MAX_BYTES, Shared, Taken};
-use crate::brick::volume::sessions::clients::Owner;
 use crate::security::grants::Grants;
 use crate::security::rate_limit::Allowance;
 use brickfs_common::cluster::fleet_rights::{FleetRights, Tenant};
@@ -11,6 +10,7 @@ use brickfs_common::cluster::state::CLIENTS_MAX;
 use brickfs_common::fop::CONTENT_MAX_BYTES;
 use brickfs_common::fop::Hello;
 use brickfs_proto::v1::{Call, Op};
+use brickfs_volume::sessions::clients::Owner;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;

@@ -1,7 +1,6 @@
 //! What is left to be healed: the primary of each set counts it anew, each member says what failed on it last.
 
 use super::{Asker, SetNow, find_volume};
-use crate::brick::set::replication::inspect::{Answer, Health, Question};
 use crate::manager::Manager;
 use crate::manager::health::{Assessment, Purpose, assess};
 use brickfs_common::cluster::heal_report::{Difference, HealInfo, MemberHeal, MemberValue, SetHeal};
@@ -13,6 +12,7 @@ use brickfs_common::membership::set::Standing;
 use brickfs_common::volume_spec::{ReadCheck, read_check_of};
 use brickfs_replication::heal::verdict::Aspect;
 use brickfs_replication::key::Key;
+use brickfs_set::replication::inspect::{Answer, Health, Question};
 use std::collections::BTreeMap;
 
 type Healths = BTreeMap<BrickId, Result<Health, String>>;
@@ -121,13 +121,13 @@ fn describe_member(set: &SetMap, member: &MemberMap, primary: Option<&Health>, h
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::brick::set::replication::inspect::MemberHealth;
     use brickfs_common::cluster::heal_report::HealLeft;
     use brickfs_common::ids::{NodeId, SetId};
     use brickfs_common::membership::left::{LeftReason, note_left};
     use brickfs_common::membership::recall::begin_recall;
     use brickfs_common::membership::set::LeaveReason;
     use brickfs_common::membership::transition::{SetChange, apply_change};
+    use brickfs_set::replication::inspect::MemberHealth;
 
     const P: BrickId = BrickId([1; 16]);
     const A: BrickId = BrickId([2; 16]);

@@ -4,7 +4,6 @@
 use super::Asker;
 use super::compare::Comparing;
 use super::{find_volume, place_of};
-use crate::brick::set::replication::comparison::Purpose;
 use crate::manager::Manager;
 use crate::manager::brick_path::parse_brick;
 use crate::manager::task_table::{Limit, NotStarted, Task, TaskTable};
@@ -12,6 +11,7 @@ use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob, SetCompare};
 use brickfs_common::cluster::state::{VOLUMES_MAX, VolumeState};
 use brickfs_common::ids::{BrickId, SetId};
+use brickfs_set::replication::comparison::Purpose;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 

@@ -6,7 +6,6 @@
 
 use super::SetNow;
 use super::compare::{Comparing, States};
-use crate::brick::set::replication::inspect::{Answer, EXACT_KEYS_MAX, Question};
 use anyhow::{Context as _, bail};
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_replication::compare::Mending;
@@ -14,6 +13,7 @@ use brickfs_replication::heal::agreement::{choose_source, exists_anywhere};
 use brickfs_replication::heal::verdict::find_differences;
 use brickfs_replication::heal::vote::{correct_replicas, effect_of};
 use brickfs_replication::key::{Key, TO_END};
+use brickfs_set::replication::inspect::{Answer, EXACT_KEYS_MAX, Question};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};

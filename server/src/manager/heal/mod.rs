@@ -27,7 +27,6 @@ pub mod restore;
 mod session;
 
 use crate::brick::host::closed::answer_any;
-use crate::brick::set::replication::inspect::{Answer, Question};
 use crate::manager::Manager;
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};
@@ -42,6 +41,7 @@ use brickfs_common::membership::transition::SetChange;
 use brickfs_common::volume_spec::shorten;
 use brickfs_proto::v1::HealRequest;
 use brickfs_replication::key::Key;
+use brickfs_set::replication::inspect::{Answer, Question};
 use bytes::Bytes;
 pub use jobs::Jobs;
 use std::collections::{BTreeMap, BTreeSet};

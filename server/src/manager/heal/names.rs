@@ -4,11 +4,11 @@
 //! brick then only has to show whether it has other names.
 
 use super::compare::{Comparing, belongs_to_file_system};
-use crate::brick::set::replication::comparison::{Ask, Reply};
-use crate::brick::set::replication::inspect::{EXACT_KEYS_MAX, NAMES_MAX, Question};
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_replication::heal::portion::{Suspect, compare_digests};
 use brickfs_replication::key::Key;
+use brickfs_set::replication::comparison::{Ask, Reply};
+use brickfs_set::replication::inspect::{EXACT_KEYS_MAX, NAMES_MAX, Question};
 use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128;
 

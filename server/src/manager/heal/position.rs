@@ -2,11 +2,11 @@
 
 use super::SetNow;
 use super::compare::Comparing;
-use crate::brick::set::replication::comparison::{Ask, Reply};
-use crate::brick::store::walker::Walker;
 use crate::manager::node::now_ms;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_replication::heal::position::{Position, resume};
+use brickfs_set::replication::comparison::{Ask, Reply};
+use brickfs_store::walker::Walker;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

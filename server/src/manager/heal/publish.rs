@@ -1,8 +1,6 @@
 //! Sends the results of comparisons to the nodes of each set, which include them in the verdict on health.
 
 use super::{Asker, SetNow, place_of};
-use crate::brick::records::findings::{self, Finding};
-use crate::brick::volume::stripes::inquiry::{WITHOUT_FILE, missing_from};
 use crate::manager::brick_orders::{self, BrickOrder};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::SetCompare;
@@ -10,6 +8,8 @@ use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::health::Cause;
 use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
+use brickfs_records::findings::{self, Finding};
+use brickfs_volume::stripes::inquiry::{WITHOUT_FILE, missing_from};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -4,10 +4,10 @@
 use super::Asker;
 use super::compare::Comparing;
 use super::jobs::{IsWanted, Job, lock};
-use crate::brick::lifecycle::ways::AskRestore;
-use crate::brick::set::replication::comparison::Purpose;
 use brickfs_common::cluster::heal_report::{HealAction, SetCompare};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
+use brickfs_lifecycle::ways::AskRestore;
+use brickfs_set::replication::comparison::Purpose;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};

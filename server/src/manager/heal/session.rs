@@ -1,12 +1,12 @@
 //! Asks bricks for the steps of a comparison, and keeps to their disk budgets.
 
 use super::{Asker, SetNow};
-use crate::brick::set::replication::comparison::{Ask, Purpose, Reply, SessionId};
-use crate::brick::set::replication::inspect::{Answer, Question};
 use anyhow::bail;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_replication::key::Key;
+use brickfs_set::replication::comparison::{Ask, Purpose, Reply, SessionId};
+use brickfs_set::replication::inspect::{Answer, Question};
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -7,14 +7,14 @@
 use super::line::{self, Frame};
 use super::protocol::version_of_message;
 use super::{Asking, Peers, lock};
-use crate::brick::lifecycle::ways::TellMember;
-use crate::brick::set::replication::MemberMessage;
-use crate::brick::set::replication::payload::{decode_message, encode_message};
 use crate::security::rules::Line;
 use crate::workers::Runtimes;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
+use brickfs_lifecycle::ways::TellMember;
 use brickfs_replication::message::Message;
+use brickfs_set::replication::MemberMessage;
+use brickfs_set::replication::payload::{decode_message, encode_message};
 use brickfs_transport::same_host::polling::Activity;
 use std::future::ready;
 use std::sync::Arc;

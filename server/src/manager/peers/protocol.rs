@@ -4,11 +4,11 @@
 //! node picks the newest that it has. Postcard is not self-describing, so a message is sent only on a connection whose version
 //! has it (`docs/internals/versions.md`).
 
-use crate::brick::volume::PeerCall;
 use crate::security::rules::Line;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::versions::{PEER_VERSIONS, Versions};
 use brickfs_replication::message::{Message, ToMember, ToPrimary};
+use brickfs_volume::PeerCall;
 
 /// The versions that a node speaks with this `max_protocol` setting.
 pub fn limited_to(max_protocol: Option<u32>) -> anyhow::Result<Versions> {

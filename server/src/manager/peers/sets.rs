@@ -2,8 +2,6 @@
 //! where no answer comes nobody knows. The transactions between sets are made for that.
 
 use crate::brick::host::Host;
-use crate::brick::set::Stop;
-use crate::brick::volume::{AskNode, PeerCall, PeerReply};
 use crate::manager::peers::Peers;
 use crate::manager::peers::WIRE_MAX_BYTES;
 use crate::manager::peers::line::{self, Frame};
@@ -12,7 +10,9 @@ use crate::manager::peers::questions::Asking;
 use crate::workers::Runtimes;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{SetId, VolumeId};
+use brickfs_set::Stop;
 use brickfs_transport::same_host::polling::Activity;
+use brickfs_volume::{AskNode, PeerCall, PeerReply};
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

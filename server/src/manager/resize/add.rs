@@ -9,7 +9,6 @@
 
 use super::checks::{self, disk_at};
 use super::{check_replica, command_for};
-use crate::brick::store::format::BrickIdentity;
 use crate::manager::brick_path::{BrickPath, check_brick};
 use crate::manager::create::{Site, make_brick, place_bricks, undo};
 use crate::manager::node::now_ms;
@@ -24,6 +23,7 @@ use brickfs_common::cluster::resize_plan::{Disk, weights_of, weights_of_added};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::volume_spec::reserve_percent;
+use brickfs_store::format::BrickIdentity;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::path::Path;

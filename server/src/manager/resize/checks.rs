@@ -1,8 +1,6 @@
 //! The checks before a volume is resized that need an answer from its bricks: whether the sets are up, whether an old
 //! mount is connected, and which file systems the bricks use.
 
-use crate::brick::set::Stop;
-use crate::brick::store::format::read_identity;
 use crate::manager::{BrickOrder, Manager};
 use anyhow::{anyhow, bail};
 use brickfs_common::cluster::elastic::RunState;
@@ -10,6 +8,8 @@ use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::cluster::resize_plan::{Disk, Disks};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
+use brickfs_set::Stop;
+use brickfs_store::format::read_identity;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -83,7 +83,7 @@ pub fn disks_here(state: &ClusterState, node: NodeId, volume: VolumeId) -> Vec<(
 pub(super) fn disk_at(node: NodeId, path: &Path) -> std::io::Result<Disk> {
     let space = rustix::fs::statvfs(path)?;
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
-    let device = crate::brick::store::images::btrfs::device_of(path)?;
+    let device = brickfs_store::images::btrfs::device_of(path)?;
     let free_inodes = (space.f_files > 0).then_some(space.f_ffree);
     Ok(Disk { node, device, total_bytes: bytes(space.f_blocks), available_bytes: bytes(space.f_bavail), free_inodes })
 }

@@ -1,7 +1,6 @@
 //! Answers `brickctl volume scrub`. These functions block.
 
 use super::{paths, request};
-use crate::brick::set::scrub::marks;
 use crate::manager::heal::restore::copy_files;
 use crate::manager::health::{Assessment, Purpose, assess};
 use crate::manager::node::now_ms;
@@ -16,6 +15,7 @@ use brickfs_common::scrub::damage::Mark;
 use brickfs_common::scrub::report::{ScrubState, ScrubStatus};
 use brickfs_common::stripes::with_piece;
 use brickfs_common::volume_spec::{has_checksums, shorten};
+use brickfs_set::scrub::marks;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::time::Duration;

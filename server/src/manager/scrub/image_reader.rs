@@ -1,14 +1,14 @@
 //! Verifies the files of one image, a batch at a time. Blocks that it shares with the image before are not read again.
 
-use crate::brick::images::ImageAt;
-use crate::brick::images::damage::KnownDamage;
-use crate::brick::set::scrub::{Batch, is_transient};
-use crate::brick::store::checksums::Checksums;
-use crate::brick::store::checksums::frozen::{Checked, FrozenFile, RowListing, expects_file};
-use crate::brick::store::walker::{Area, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::scrub::Cursor;
+use brickfs_set::scrub::{Batch, is_transient};
+use brickfs_store::checksums::Checksums;
+use brickfs_store::checksums::frozen::{Checked, FrozenFile, RowListing, expects_file};
+use brickfs_store::walker::{Area, Walker};
+use brickfs_volume::images::ImageAt;
+use brickfs_volume::images::damage::KnownDamage;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

@@ -3,12 +3,6 @@
 
 use super::image_reader::ImageReader;
 use super::{Scrubber, Threads, lock, pass};
-use crate::brick::images::calls::PATHS_MAX;
-use crate::brick::images::damage::{Entry, Outcome};
-use crate::brick::images::{Ask, ImageAt, Images, Reply, repair};
-use crate::brick::jobs::{Budget, Host, Job, JobKind, Jobs, Step, Task};
-use crate::brick::set::scrub::{Batch, is_transient};
-use crate::brick::store::walker::Walker;
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::errno::Errno;
@@ -18,6 +12,12 @@ use brickfs_common::scrub::damage::MARKS_SHOWN;
 use brickfs_common::scrub::images::ImageCursor;
 use brickfs_common::scrub::{Phase, Progress};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_jobs::{Budget, Host, Job, JobKind, Jobs, Step, Task};
+use brickfs_set::scrub::{Batch, is_transient};
+use brickfs_store::walker::Walker;
+use brickfs_volume::images::calls::PATHS_MAX;
+use brickfs_volume::images::damage::{Entry, Outcome};
+use brickfs_volume::images::{Ask, ImageAt, Images, Reply, repair};
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,10 +2,6 @@
 //! ready, and a later thread continues from the recorded progress.
 
 use super::{Scrubber, lock};
-use crate::brick::jobs::{Host, Job, JobKind, Step, Task};
-use crate::brick::lifecycle::checksums::suspect_images;
-use crate::brick::set::scrub::Reader;
-use crate::brick::volume::Volume;
 use crate::manager::heal::Asker;
 use crate::manager::heal::restore::compare_set;
 use crate::manager::node::now_ms;
@@ -13,6 +9,10 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::scrub::{Cursor, Phase, Progress, Turn, turn_of};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_jobs::{Host, Job, JobKind, Step, Task};
+use brickfs_lifecycle::checksums::suspect_images;
+use brickfs_set::scrub::Reader;
+use brickfs_volume::Volume;
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! Watches the drained bricks of a volume. No set does that, so each node reports its own disks, and the Raft leader
 //! reports the nodes that are away.
 
-use crate::brick::store::format::read_identity;
 use crate::manager::node::Node;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::snapshot::drained::count_snapshots;
+use brickfs_store::format::read_identity;
 
 /// What the cluster state has to be told. `is_tidy` says that this node has deleted the images that `volume` does not want.
 pub(super) fn find_news(node: &Node, volume: &VolumeState, is_tidy: bool) -> Vec<SnapshotAction> {

@@ -1,14 +1,14 @@
 //! Decides whether a full brick costs its volume the newest snapshot. If other data fills the disk, deleting that snapshot
 //! would leave the volume without any, and gain nothing.
 
-use crate::brick::store::images::{held, is_short};
-use crate::brick::store::{Space, fs};
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::NodeId;
 use brickfs_common::snapshot::healing::holds;
 use brickfs_common::snapshot::{Snapshot, schedule};
 use brickfs_common::volume_spec::reserve_percent;
+use brickfs_store::images::{held, is_short};
+use brickfs_store::{Space, fs};
 use std::path::Path;
 
 /// Whether the schedule has failed on a brick of this node that would have room without `newest`. It waits for the disk.

@@ -1,6 +1,5 @@
 //! A node's part in a restore. It stages its own bricks, and the Raft leader gives up on those of unreachable nodes.
 
-use crate::brick::lifecycle::snapshots::{DamagedImage, lacks_space, stage_restore};
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::ticks::every;
@@ -12,6 +11,7 @@ use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{BrickId, VolumeId};
 use brickfs_common::snapshot::{Restore, drained};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_lifecycle::snapshots::{DamagedImage, lacks_space, stage_restore};
 use futures::executor::block_on;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;

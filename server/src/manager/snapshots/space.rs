@@ -1,13 +1,13 @@
 //! Asks the bricks what snapshots cost on them. A brick is measured only when somebody asks, on a thread of its own, and a
 //! question that cannot wait for the result gets the previous one.
 
-use crate::brick::jobs::JobKind;
-use crate::brick::store::images::{self, held};
 use crate::manager::{BrickOrder, Manager};
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_common::snapshot::space::{Estimate, HeldSpace};
+use brickfs_jobs::JobKind;
+use brickfs_store::images::{self, held};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;

@@ -1,7 +1,6 @@
 //! A node's background work for snapshots. It deletes unwanted images, copies images for a restore, and closes the
 //! snapshots that nobody has mounted.
 
-use crate::brick::lifecycle::snapshots::{collect_garbage, find_missing};
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::ticks::every;
@@ -10,6 +9,7 @@ use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::VolumeId;
 use brickfs_common::snapshot::schedule;
+use brickfs_lifecycle::snapshots::{collect_garbage, find_missing};
 use futures::executor::block_on;
 use std::collections::HashMap;
 use std::sync::Arc;

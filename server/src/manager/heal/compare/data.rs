@@ -1,12 +1,12 @@
 //! Compares the data of a file: by spans of stored checksums, then by pieces, then in the order of effects.
 
 use super::Comparing;
-use crate::brick::set::replication::comparison::{Ask, Reply};
 use brickfs_common::cluster::heal_report::HealAction;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_replication::catch_up::PIECE_BYTES;
 use brickfs_replication::heal::portion::{Digests, SPAN_PIECES, compare_digests};
 use brickfs_replication::key::Key;
+use brickfs_set::replication::comparison::{Ask, Reply};
 use std::ops::Range;
 
 /// Pieces of data that are compared at once: each is read under the lock of its volume.

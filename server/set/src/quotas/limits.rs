@@ -1,0 +1,224 @@
+//! The admission rule that refuses clients' growth beyond a quota with EDQUOT. Overwrites, removals and the set's own
+//! work always pass. The rule only asks for surveys; `volume::quotas::surveys` makes them.
+
+use super::allowance::{Allowance, Decision, Start};
+use crate::admission::rules::{Obstacle, Rule, Verdict};
+use crate::commit::Change;
+use crate::{SetEngine, Stop};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::quota::{BLOCK_BYTES, Limits, Project, Quotas, Totals, Usage};
+use brickfs_records::effect::Step;
+use brickfs_store::files::Allocation;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Most requests whose first check is remembered.
+const ASKERS_MAX: usize = 32_768;
+/// A survey does not wait for a set for this long after it has failed to answer.
+const SKIP_SILENT_FOR: Duration = Duration::from_secs(3);
+
+#[derive(Default)]
+pub(super) struct State {
+    allowances: BTreeMap<Project, Allowance>,
+    /// The quotas that the next survey is about.
+    wanted: BTreeSet<Project>,
+    surveys_begun: u64,
+    is_surveying: bool,
+    /// For each request that has had to wait, the first survey that begins after its arrival.
+    askers: HashMap<(ClientId, u64), u64>,
+    /// The last figures of the other sets, which count while they do not answer.
+    reported: BTreeMap<(Project, SetId), Usage>,
+    silent: BTreeMap<SetId, Instant>,
+}
+
+impl State {
+    /// Forgets the quotas that are gone.
+    pub(super) fn retain(&mut self, table: &Quotas) {
+        self.allowances.retain(|project, _| table.all.contains_key(project));
+        self.reported.retain(|(project, _), _| table.all.contains_key(project));
+    }
+}
+
+/// A survey that has begun.
+pub struct Survey {
+    starts: BTreeMap<Project, Start>,
+    own: Totals,
+    /// The sets that are not worth waiting for.
+    pub skipped: BTreeSet<SetId>,
+}
+
+impl Survey {
+    /// The quotas that it is about.
+    pub fn projects(&self) -> Vec<Project> {
+        self.starts.keys().copied().collect()
+    }
+}
+
+/// This set's usage of each quota, with the quotas below it, and whether that is exact.
+pub fn usage(set: &mut SetEngine) -> (Totals, bool) {
+    let (totals, is_exact) = set.store.usage();
+    (set.quotas.table.sum_up(&totals), is_exact)
+}
+
+/// What the other sets have to count beyond this set's usage of a quota.
+pub fn reserved(set: &SetEngine, project: Project) -> Usage {
+    set.quotas.limits.allowances.get(&project).map_or(Usage::NONE, Allowance::reserved)
+}
+
+/// Treats the next change of this request as newly arrived. Calls from other sets all have the same request number.
+pub fn forget(set: &mut SetEngine, client: ClientId, request: u64) {
+    set.quotas.limits.askers.remove(&(client, request));
+}
+
+/// Whether the caller has to start a task that calls `begin_survey` until there is none.
+pub fn needs_surveyor(set: &mut SetEngine) -> bool {
+    let state = &mut set.quotas.limits;
+    !state.wanted.is_empty() && !std::mem::replace(&mut state.is_surveying, true)
+}
+
+/// That task ends.
+pub fn end_surveyor(set: &mut SetEngine) {
+    set.quotas.limits.is_surveying = false;
+}
+
+/// Begins a survey, if one is wanted.
+pub fn begin_survey(set: &mut SetEngine) -> Option<Survey> {
+    if set.quotas.limits.wanted.is_empty() {
+        return None;
+    }
+    let own = usage(set).0;
+    let State { allowances, wanted, surveys_begun, silent, .. } = &mut set.quotas.limits;
+    *surveys_begun += 1;
+    let begin = |project| (project, allowances.entry(project).or_default().begin_survey(*surveys_begun));
+    silent.retain(|_, since| since.elapsed() < SKIP_SILENT_FOR);
+    let starts = std::mem::take(wanted).into_iter().map(begin).collect();
+    Some(Survey { starts, own, skipped: silent.keys().copied().collect() })
+}
+
+/// Ends a survey with the answer of each other set. The caller wakes the parked requests.
+pub fn end_survey(set: &mut SetEngine, survey: Survey, answers: &[(SetId, Option<Totals>)]) {
+    let state = &mut set.quotas.limits;
+    for (other, _) in answers.iter().filter(|(other, answer)| answer.is_none() && !survey.skipped.contains(other)) {
+        state.silent.insert(*other, Instant::now());
+    }
+    for (project, start) in survey.starts {
+        let mut used = survey.own.get(&project).copied().unwrap_or_default();
+        for (other, answer) in answers {
+            let reported = state.reported.entry((project, *other)).or_default();
+            answer.iter().for_each(|totals| *reported = totals.get(&project).copied().unwrap_or_default());
+            used += *reported;
+        }
+        state.allowances.entry(project).or_default().end_survey(start, used);
+    }
+}
+
+/// The rule.
+pub struct QuotaLimits;
+
+impl Rule for QuotaLimits {
+    fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
+        let (Some(author), Some((project, growth))) = (change.author(), growth_of(set, change)?) else { return Ok(()) };
+        let asker = (author.client, author.request);
+        let state = &set.quotas.limits;
+        let fresh_from = state.askers.get(&asker).copied().unwrap_or(state.surveys_begun + 1);
+        // A single set surveys at once: for the usage, and then perhaps for a reservation.
+        for _ in 0..3 {
+            match decide(set, project, growth, fresh_from) {
+                Decision::Allow => return Ok(()),
+                Decision::Refuse => return Err(Errno::EDQUOT.into()),
+                Decision::Survey if set.quotas.sets > 1 => break,
+                Decision::Survey => begin_survey(set).into_iter().for_each(|survey| end_survey(set, survey, &[])),
+            }
+        }
+        let askers = &mut set.quotas.limits.askers;
+        if askers.len() >= ASKERS_MAX {
+            askers.clear();
+        }
+        askers.insert(asker, fresh_from);
+        Err(Obstacle::Wait)
+    }
+
+    fn note_change(&self, set: &mut SetEngine, change: &Change) {
+        let Ok(Some((project, growth))) = growth_of(set, change) else { return };
+        let super::QuotaState { table, sets, limits: state, .. } = &mut set.quotas;
+        for (project, limits) in limited(table, project) {
+            if state.allowances.entry(project).or_default().count(limits.slack(*sets), growth) && *sets > 1 {
+                state.wanted.extend((!state.is_surveying).then_some(project));
+            }
+        }
+        change.author().and_then(|author| state.askers.remove(&(author.client, author.request)));
+    }
+}
+
+/// The quotas with limits that a project counts for.
+fn limited(table: &Quotas, project: Project) -> impl Iterator<Item = (Project, Limits)> {
+    table.chain(project).map(|(project, quota)| (project, quota.limits)).filter(|it| it.1 != Limits::default())
+}
+
+fn decide(set: &mut SetEngine, project: Project, growth: Usage, fresh_from: u64) -> Decision {
+    let super::QuotaState { table, sets, limits: state, .. } = &mut set.quotas;
+    let decide = |(project, limits): (Project, Limits)| {
+        let slack = if *sets > 1 { limits.slack(*sets) } else { Limits::default().slack(1) };
+        state.allowances.entry(project).or_default().decide((limits, slack), growth, fresh_from)
+    };
+    let decisions: Vec<Decision> = limited(table, project).map(decide).collect();
+    if decisions.contains(&Decision::Refuse) {
+        for (project, limits) in limited(table, project) {
+            if !growth.is_within(limits.slack(*sets)) {
+                state.allowances.entry(project).or_default().cancel();
+            }
+        }
+        Decision::Refuse
+    } else if decisions.contains(&Decision::Survey) {
+        state.wanted.extend(limited(table, project).map(|(project, _)| project));
+        Decision::Survey
+    } else {
+        Decision::Allow
+    }
+}
+
+/// The project that a client's change adds to, and the most that it adds.
+fn growth_of(set: &mut SetEngine, change: &Change) -> Result<Option<(Project, Usage)>, Stop> {
+    if set.quotas.table.all.is_empty() || change.author().is_none() {
+        return Ok(None);
+    }
+    for step in change.steps() {
+        match *step {
+            Step::Make { ref object, .. } => return Ok(Some((object.project, Usage { bytes: 0, inodes: 1 }))),
+            Step::Write { gfid, offset, length, .. } => return data_growth(set, gfid, (offset, length.into()), false),
+            Step::Fallocate { gfid, mode, offset, length } => match Allocation::of(mode)? {
+                Allocation::Reserve { keeps_size } | Allocation::Zero { keeps_size } => {
+                    return data_growth(set, gfid, (offset, length), keeps_size);
+                }
+                Allocation::Punch => {}
+            },
+            _ => {}
+        }
+    }
+    Ok(None)
+}
+
+fn data_growth(
+    set: &mut SetEngine,
+    gfid: [u8; 16],
+    (offset, length): (u64, u64),
+    keeps_size: bool,
+) -> Result<Option<(Project, Usage)>, Stop> {
+    let (gfid, project) = (Gfid(gfid), set.store.meta(&Gfid(gfid))?.project);
+    if !set.quotas.table.all.contains_key(&project) || length == 0 {
+        return Ok(None);
+    }
+    let attr = set.store.attr(&gfid)?;
+    let rounded = |bytes: u64| bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES);
+    let (start, end, size) =
+        (offset - offset % BLOCK_BYTES, rounded(offset.saturating_add(length)), rounded(attr.size));
+    if keeps_size && end > size {
+        // Blocks beyond the end of a file are not counted, so they would escape the quota.
+        return Err(Errno::EOPNOTSUPP.into());
+    }
+    let filled = if start < size { set.store.holes_in(&gfid, start..end.min(size))? } else { 0 };
+    let bytes = end.saturating_sub(start.max(size)) + filled;
+    Ok((bytes > 0).then_some((project, Usage { bytes, inodes: 0 })))
+}

@@ -1,0 +1,70 @@
+//! That a brick is an older copy, or has lost all its names to a hand, until the set has made it equal or an operator has chosen it
+//! (R7): `.brickfs/older`, the epoch in which it was noticed. Kept on the brick itself, since its next process cannot notice it
+//! any more.
+
+use anyhow::{Context as _, ensure};
+use brickfs_store::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+const FILE: &str = "older";
+
+/// An older copy that somebody has put back.
+#[derive(Debug)]
+pub struct OlderCopy {
+    /// The epoch of the set in which it was noticed.
+    pub since_epoch: u64,
+    path: PathBuf,
+}
+
+impl OlderCopy {
+    /// Whether the brick is one: as was noted before, or is noticed now, in an epoch. On the disk when it returns.
+    pub fn look(dot_dir: &Path, noticed_in: Option<u64>) -> anyhow::Result<Option<OlderCopy>> {
+        let path = dot_dir.join(FILE);
+        let known = match fs::read_to_string(&path) {
+            Ok(text) => {
+                let epoch = text.trim().parse::<u64>();
+                ensure!(epoch.is_ok(), "{} is damaged: it does not hold an epoch", path.display());
+                epoch.ok()
+            }
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => return Err(error).with_context(|| format!("cannot read {}", path.display())),
+        };
+        // A copy of a copy: the later word counts, for an operator may have chosen the first.
+        let Some(since_epoch) = noticed_in.max(known) else { return Ok(None) };
+        if known != Some(since_epoch) {
+            fs::replace(&path, format!("{since_epoch}\n"))
+                .with_context(|| format!("cannot write {}", path.display()))?;
+            tracing::error!(
+                brick = %dot_dir.display(),
+                "this brick was emptied or restored from an older copy: it does not count as in sync until it is \
+                 healed"
+            );
+        }
+        Ok(Some(OlderCopy { since_epoch, path }))
+    }
+
+    /// It has all that the set has. What stays for a moment longer costs another compare.
+    pub fn end(self) {
+        if let Err(error) = fs::remove_file(&self.path) {
+            tracing::error!(path = %self.path.display(), "the brick will be healed again: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test] // R7
+    fn an_older_copy_stays_one_until_it_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let since = |noticed| OlderCopy::look(dir.path(), noticed).unwrap().map(|older| older.since_epoch);
+        assert_eq!((since(None), since(Some(3)), since(None)), (None, Some(3), Some(3)));
+        assert_eq!(since(Some(5)), Some(5), "once more");
+        OlderCopy::look(dir.path(), None).unwrap().unwrap().end();
+        assert_eq!(since(None), None);
+        std::fs::write(dir.path().join("older"), "x").unwrap();
+        assert!(OlderCopy::look(dir.path(), None).is_err());
+    }
+}

@@ -1,0 +1,244 @@
+//! Repairs data that fails its checksum or cannot be read, in place and on any in-sync replica. The primary repairs one
+//! chunk of a file with two ordered queries:
+//!
+//! ```text
+//! hold the chunk's writes ─▶ Fetch: each replica verifies and sends its pieces ─▶ choose a source for each bad piece
+//!                                   ─▶ Store: each replica overwrites the pieces that it has marked ─▶ release
+//! ```
+//!
+//! No repair undoes a write. The primary sends `Store` only if it has logged no change of the chunk since `Fetch`, in one
+//! epoch, and a backup performs it only at its position in the order of effects. Nothing is logged: a mark stays until
+//! its piece is good, so an interrupted repair is simply repeated.
+//!
+//! `pieces` has the two steps and the choice between them, and `schedule` repairs the marks that no request waits for.
+
+mod pieces;
+pub(super) mod schedule;
+
+use super::Replicas as _;
+use super::ordered_query::{Query, mailbox};
+use super::shard::{Shard, ShardState as _};
+use crate::admission::rules::{Rule, Verdict, wait_if};
+use crate::commit::Change;
+use crate::{SetEngine, Stop};
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, Gfid, SetId};
+use brickfs_common::volume_spec::has_checksums;
+use brickfs_replication::catch_up::PIECE_BYTES as CHUNK_BYTES;
+use brickfs_replication::key::{Key, overlap};
+use brickfs_store::checksums::{Checksums, DAMAGED};
+use brickfs_store::files::DataFile;
+use bytes::Bytes;
+pub(super) use pieces::answer;
+use pieces::{Mtimes, Piece, Step};
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+/// How long a chunk is tried while the replicas do not answer.
+const PATIENCE: Duration = Duration::from_secs(5);
+const PAUSE_FIRST: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// Most chunks of a set that are repaired at once.
+const UNDER_WAY_MAX: usize = 16;
+
+/// A file and the number of a chunk in it.
+type Chunk = (Gfid, u64);
+
+/// A replica's state of repairs.
+#[derive(Default)]
+pub struct Repairs {
+    /// The chunks whose writes are held. One becomes `false` if it is changed all the same.
+    unchanged: BTreeMap<Chunk, bool>,
+    schedule: schedule::Schedule,
+}
+
+/// What the repair of a chunk has found.
+#[derive(Default)]
+pub struct Found {
+    /// The replicas that had a bad piece.
+    pub damaged: Vec<BrickId>,
+    /// Those that had only good ones.
+    intact: Vec<BrickId>,
+    /// The primary could not write the good data.
+    is_unstored: bool,
+}
+
+fn range_of((_, number): Chunk) -> Range<u64> {
+    number.saturating_mul(CHUNK_BYTES)..number.saturating_add(1).saturating_mul(CHUNK_BYTES)
+}
+
+fn keys_of(chunk: Chunk) -> [Key; 1] {
+    let Range { start, end } = range_of(chunk);
+    [Key::Data { gfid: chunk.0, start, end }]
+}
+
+fn chunks_of(gfid: Gfid, range: Range<u64>) -> impl Iterator<Item = Chunk> {
+    (range.start / CHUNK_BYTES..range.end.div_ceil(CHUNK_BYTES)).map(move |number| (gfid, number))
+}
+
+/// Holds the requests that would change a chunk under repair, so that a busy chunk gets repaired too.
+pub struct HoldsWrites;
+
+impl Rule for HoldsWrites {
+    fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
+        let Some(replica) = set.replica().filter(|_| change.author().is_some()) else { return Ok(()) };
+        wait_if(replica.compares.repairs.unchanged.keys().any(|chunk| overlap(&keys_of(*chunk), change.keys())))
+    }
+
+    fn note_change(&self, set: &mut SetEngine, change: &Change) {
+        for (chunk, is_unchanged) in set.replica_mut().into_iter().flat_map(|it| &mut it.compares.repairs.unchanged) {
+            *is_unchanged &= !overlap(&keys_of(*chunk), change.keys());
+        }
+    }
+}
+
+/// Reads from a file, and may wait for the disk. A bad sector is marked and gives `DAMAGED`, like a wrong checksum.
+pub fn read_or_mark(
+    checksums: &Checksums,
+    file: &dyn DataFile,
+    gfid: Gfid,
+    (offset, size): (u64, usize),
+) -> Result<Bytes, Errno> {
+    match file.read(offset, size) {
+        Err(error) if error.is_of_disk() && checksums.is_on() => {
+            let marks = checksums.verify(&gfid, offset..offset.saturating_add(size as u64))?;
+            if !marks.is_empty() {
+                return Err(DAMAGED);
+            }
+            // The open file may have been deleted or replaced meanwhile, and its bad sector then says nothing about the
+            // disk. A deleted one gives ESTALE, and after `DAMAGED` the request runs again.
+            file.read(offset, size).or_else(|error| match error.is_of_disk() {
+                true => checksums.read_unverified(&gfid, offset, size).and(Err(DAMAGED)),
+                false => Err(error),
+            })
+        }
+        read => read,
+    }
+}
+
+/// Repairs the pieces that the primary has marked in a range. Fails with `DAMAGED` if one has no good in-sync replica.
+pub async fn make_readable(shard: &impl Shard, set: SetId, gfid: Gfid, range: Range<u64>) -> Result<(), Stop> {
+    let checksums = shard.lock().set(set)?.disk().checksums().clone();
+    let within = |other: Range<u64>| other.start.max(range.start)..other.end.min(range.end);
+    for chunk in chunks_of(gfid, range.clone()) {
+        let is_damaged = || checksums.is_damaged(&gfid, within(range_of(chunk)));
+        if !is_damaged() {
+            continue;
+        }
+        let found = repair_chunk(shard, set, chunk).await?;
+        if is_damaged() {
+            // A replica with good data can serve it, even if this disk has no room for it.
+            let hand_over = |it: &mut super::Replica| it.member.hand_over(&found.intact);
+            let has_successor = found.is_unstored && shard.lock().replica(set).is_some_and(hand_over);
+            return Err(if has_successor { Stop::UNAVAILABLE } else { DAMAGED.into() });
+        }
+    }
+    Ok(())
+}
+
+/// Lets another replica serve a short range that repairs have not made readable here. Fails if none can.
+pub async fn give_up(shard: &impl Shard, set: SetId, gfid: Gfid, range: Range<u64>) -> Result<(), Stop> {
+    let damaged = verify_all(shard, set, gfid, range).await?;
+    let mut state = shard.lock();
+    let member = &mut state.replica(set).ok_or(DAMAGED)?.member;
+    let intact: Vec<BrickId> = member.map().in_sync.iter().copied().filter(|brick| !damaged.contains(brick)).collect();
+    if member.hand_over(&intact) { Ok(()) } else { Err(DAMAGED.into()) }
+}
+
+/// Verifies a short range on all in-sync replicas, and repairs what it can. Returns the replicas that were damaged.
+pub async fn verify_all(shard: &impl Shard, set: SetId, gfid: Gfid, range: Range<u64>) -> Result<Vec<BrickId>, Stop> {
+    let mut damaged = Vec::new();
+    for chunk in chunks_of(gfid, range) {
+        damaged.extend(repair_chunk(shard, set, chunk).await?.damaged);
+    }
+    Ok(damaged)
+}
+
+/// Runs on the shard's worker, which has timers, and releases the writes even if the caller goes away.
+async fn repair_chunk(shard: &impl Shard, set: SetId, chunk: Chunk) -> Result<Found, Stop> {
+    let has_sources = |map: &VolumeMap| super::can_fail_over(map, set) && has_checksums(&map.options);
+    if !has_sources(shard.lock().map()) {
+        return Ok(Found::default());
+    }
+    let ((sender, receiver), worker) = (oneshot::channel(), shard.clone());
+    shard.spawn(async move { drop(sender.send(repeat(&worker, set, chunk).await)) });
+    receiver.await.unwrap_or(Err(Stop::UNAVAILABLE))
+}
+
+async fn repeat(shard: &impl Shard, set: SetId, chunk: Chunk) -> Result<Found, Stop> {
+    let (file, start) = (shard.lock().set(set)?.store().open_file(&chunk.0), range_of(chunk).start);
+    if let Ok(file) = file
+        && file.read_cached(start, CHUNK_BYTES as usize) == Ok(None)
+    {
+        // `Fetch` reads under the shard's lock, and meets any error again.
+        shard.blocking(move || drop(file.read(start, CHUNK_BYTES as usize))).await.ok();
+    }
+    let (begun, mut pause) = (Instant::now(), PAUSE_FIRST);
+    while begun.elapsed() < PATIENCE {
+        if hold(shard.lock().set(set)?, chunk) {
+            let found = attempt(shard, set, chunk, begun.elapsed()).await;
+            release(shard.lock().brick(set).ok_or(Stop::UNAVAILABLE)?, chunk);
+            if let Some(found) = found {
+                return Ok(found);
+            }
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+    Err(Stop::UNAVAILABLE)
+}
+
+fn hold(engine: &mut SetEngine, chunk: Chunk) -> bool {
+    let Some(held) = engine.replica_mut().map(|it| &mut it.compares.repairs.unchanged) else { return false };
+    held.len() < UNDER_WAY_MAX && !held.contains_key(&chunk) && held.insert(chunk, true).is_none()
+}
+
+fn release(engine: &mut SetEngine, chunk: Chunk) {
+    if let Some(replica) = engine.replica_mut() {
+        replica.compares.repairs.unchanged.remove(&chunk);
+    }
+    engine.wake_parked();
+}
+
+/// `None` if it has to be repeated.
+async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration) -> Option<Found> {
+    let (keys, (receive, answers)) = (keys_of(chunk), mailbox());
+    let term_of = |engine: &SetEngine| Some((engine.epoch(), engine.replica()?.process()));
+    let (term, query) = {
+        let mut state = shard.lock();
+        let engine = state.set(set).ok()?;
+        let fetch = |engine: &mut SetEngine| pieces::fetch(engine, chunk);
+        // The modification time depends on all writes to the file.
+        let file = [Key::Object { gfid: chunk.0 }];
+        (term_of(engine), Query::send(engine, (&file, &Step::Fetch.topic(chunk)?), fetch, receive)?)
+    };
+    let fetched = query.wait(shard, set, answers, waited).await?;
+    let mtimes: BTreeMap<_, _> = fetched.iter().filter_map(|(brick, (_, mtime))| Some((*brick, (*mtime)?))).collect();
+    let copies: Vec<(BrickId, Vec<Piece>)> = fetched.into_iter().map(|(brick, (copy, _))| (brick, copy)).collect();
+    let those =
+        |fits: fn(&[Piece]) -> bool| copies.iter().filter(|(_, it)| fits(it)).map(|(brick, _)| *brick).collect();
+    let mut found = Found {
+        damaged: those(|copy| copy.iter().any(|piece| matches!(piece, Piece::Damaged(_)))),
+        intact: those(|copy| copy.iter().all(|piece| matches!(piece, Piece::Good { .. }))),
+        is_unstored: false,
+    };
+    let runs = pieces::choose(range_of(chunk).start, &copies);
+    if runs.is_empty() {
+        return Some(found);
+    }
+    let good = found.intact.iter().filter_map(|brick| mtimes.get(brick)).min().copied();
+    let (mtimes, (receive, answers)) = (Mtimes { fetched: mtimes.into_values().collect(), good }, mailbox());
+    let query = {
+        let mut state = shard.lock();
+        let engine = state.set(set).ok().filter(|engine| term_of(engine) == term)?;
+        engine.replica()?.compares.repairs.unchanged.get(&chunk).filter(|is_unchanged| **is_unchanged)?;
+        let store = |engine: &mut SetEngine| pieces::store(engine, chunk.0, &runs, &mtimes);
+        Query::send(engine, (&keys, &Step::Store(runs.clone(), mtimes.clone()).topic(chunk)?), store, receive)?
+    };
+    found.is_unstored = !query.wait(shard, set, answers, waited).await?[0].1;
+    Some(found)
+}

@@ -1,0 +1,93 @@
+//! Repairs in the background whatever a scrub, a write or a heal has marked. Each replica goes through its marks and
+//! reports them to the primary until they are gone, so a lost report or a failover needs no handling.
+
+use super::{CHUNK_BYTES, Chunk, chunks_of, repair_chunk};
+use crate::SetEngine;
+use crate::replication::shard::Shard;
+use crate::replication::{Replica, Replicas as _};
+use brickfs_common::ids::SetId;
+use brickfs_replication::message::Message;
+use std::collections::{BTreeSet, VecDeque};
+
+/// Most chunks that a replica reports in one tick.
+const REPORTED_MAX: usize = 16;
+/// Most chunks that wait on the primary.
+const QUEUED_MAX: usize = 256;
+/// The pause after a replica has reported its last mark.
+const AGAIN_AFTER_MS: u64 = 2_000;
+/// After a round that has repaired nothing, the pause grows by this for each chunk, up to `PAUSE_MAX_MS`.
+const PAUSE_PER_CHUNK_MS: u64 = 200;
+const PAUSE_MAX_MS: u64 = 600_000;
+
+/// Where a replica is in its marks, and what the primary has to repair.
+#[derive(Default)]
+pub(super) struct Schedule {
+    reported: Option<Chunk>,
+    resumes_at_ms: u64,
+    /// The chunks that this round has reported.
+    count: u64,
+    /// The epoch and the number of repaired pieces when it began.
+    began_with: (u64, u64),
+    queue: VecDeque<Chunk>,
+    has_worker: bool,
+}
+
+/// Reports the next marks of this brick.
+pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
+    let Some(replica) = engine.replication.replica.as_deref_mut() else { return };
+    let (now_ms, has_sources) = (replica.now_ms(), replica.is_in_sync() && replica.member.map().in_sync.len() > 1);
+    let progress = (replica.member.map().epoch, engine.store.checksums().repaired_pieces());
+    let schedule = &mut replica.compares.repairs.schedule;
+    if schedule.reported.is_none() {
+        let is_futile = progress == schedule.began_with;
+        let extra_ms = if is_futile { (schedule.count * PAUSE_PER_CHUNK_MS).min(PAUSE_MAX_MS) } else { 0 };
+        if now_ms < schedule.resumes_at_ms + extra_ms {
+            return;
+        }
+        (schedule.count, schedule.began_with) = (0, progress);
+    }
+    if !has_sources {
+        return;
+    }
+    let mut next = BTreeSet::new();
+    for (gfid, range) in engine.store.checksums().damaged() {
+        let skipped = schedule.reported.filter(|(file, _)| *file == gfid).map_or(0, |(_, number)| number * CHUNK_BYTES);
+        let chunks = chunks_of(gfid, range.start.max(skipped)..range.end).take(REPORTED_MAX + 1);
+        next.extend(chunks.filter(|chunk| Some(*chunk) > schedule.reported));
+    }
+    let chunks: Vec<Chunk> = next.into_iter().take(REPORTED_MAX).collect();
+    schedule.count += chunks.len() as u64;
+    match (std::mem::replace(&mut schedule.reported, chunks.last().copied()), chunks.is_empty()) {
+        (None, true) => {}
+        (Some(_), true) => schedule.resumes_at_ms = now_ms + AGAIN_AFTER_MS,
+        _ if replica.is_primary() => enqueue(shard, replica, &chunks),
+        _ => replica.tell(replica.member.map().primary, Message::Damaged(chunks)),
+    }
+}
+
+/// Takes a report on the primary.
+pub fn enqueue(shard: &impl Shard, replica: &mut Replica, chunks: &[Chunk]) {
+    let (set, schedule) = (replica.member.map().id, &mut replica.compares.repairs.schedule);
+    for chunk in chunks {
+        if schedule.queue.len() < QUEUED_MAX && !schedule.queue.contains(chunk) {
+            schedule.queue.push_back(*chunk);
+        }
+    }
+    if !std::mem::replace(&mut schedule.has_worker, true) {
+        shard.spawn(work(shard.clone(), set));
+    }
+}
+
+async fn work(shard: impl Shard, set: SetId) {
+    let next = || {
+        let mut state = shard.lock();
+        let schedule = &mut state.replica(set)?.compares.repairs.schedule;
+        schedule.has_worker = !schedule.queue.is_empty();
+        schedule.queue.pop_front()
+    };
+    while let Some(chunk) = next() {
+        if let Err(error) = repair_chunk(&shard, set, chunk).await {
+            tracing::debug!(%set, ?chunk, "a repair is postponed: {error}");
+        }
+    }
+}

@@ -1,0 +1,70 @@
+//! Rebuilds unacknowledged effects for a replica that lacks them. The log has no write data, so that is read from the file.
+
+use super::payload::{decode_payload, encode_with_damage};
+use crate::SetEngine;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::position::Position;
+use brickfs_records::effect::{Effect, Step};
+use brickfs_replication::message::Ordered;
+use brickfs_store::BrickStore;
+use brickfs_store::checksums::{Checksums, DamagedPiece, PIECE_BYTES};
+use bytes::Bytes;
+use std::ops::Range;
+
+/// Effects above the mark. A write gets the file's present data: whatever has overwritten it is above the mark too.
+pub(super) fn load(engine: &mut SetEngine, positions: &[Position]) -> Vec<Ordered> {
+    let load_one = |position: &Position| {
+        let ordered = Ordered::clone(engine.replica()?.recent(*position)?);
+        // The replica that lacks it asks again, here or on the next primary.
+        let payload = with_data(&mut *engine.store, &ordered.payload.joined()).inspect_err(|error| {
+            tracing::error!(set = %engine.id, %position, "the data of a write cannot be read again: {error}");
+            engine.disk_failed("a read", *error);
+        });
+        Some(Ordered { payload: payload.ok()?.into(), ..ordered })
+    };
+    positions.iter().filter_map(load_one).collect()
+}
+
+/// Marks the pieces that an applied write has filled with damaged data, which would otherwise have valid checksums now.
+pub fn mark_received(checksums: &Checksums, effect: &Effect, damaged: &[DamagedPiece]) -> Result<(), Errno> {
+    let Some((gfid, _)) = written_by(effect) else { return Ok(()) };
+    // The sums are equal if the damage was outside the written bytes.
+    let is_bad = |(offset, sum): &DamagedPiece| sum.is_none() || *sum != checksums.known_sum(&gfid, *offset);
+    checksums.mark_damaged(&gfid, &Vec::from_iter(damaged.iter().copied().filter(is_bad)))
+}
+
+fn written_by(effect: &Effect) -> Option<(Gfid, Range<u64>)> {
+    effect.steps.iter().find_map(|step| match *step {
+        Step::Write { gfid, offset, length, .. } => Some((Gfid(gfid), offset..offset.saturating_add(length.into()))),
+        _ => None,
+    })
+}
+
+/// Adds the data to the payload of a write that lacks it.
+fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno> {
+    let (payload, data) = decode_payload(encoded)?;
+    let write = written_by(&payload.effect).filter(|(_, range)| (data.len() as u64) < range.end - range.start);
+    let Some((gfid, range)) = write else { return Ok(encoded.clone()) };
+    let length = (range.end - range.start) as usize;
+    let (mut data, damaged, mtime) = match store.open_file(&gfid) {
+        Ok(file) => {
+            let data = store.checksums().read_unverified(&gfid, range.start, length)?;
+            (data.to_vec(), damage_in(store.checksums(), &gfid, range)?, Some(file.mtime()?))
+        }
+        Err(Errno::ESTALE | Errno::ENOENT) => (Vec::new(), Vec::new(), payload.mtime),
+        Err(error) => return Err(error),
+    };
+    // A later effect has truncated or removed the file, so the missing bytes do not matter.
+    data.resize(length, 0);
+    encode_with_damage(&payload.effect, mtime, &damaged, Some(&data.into()))
+}
+
+/// The pieces in which the `written` bytes may be damaged. They are good if they went into a piece that was damaged before.
+fn damage_in(checksums: &Checksums, gfid: &Gfid, written: Range<u64>) -> Result<Vec<DamagedPiece>, Errno> {
+    let damaged = checksums.verify(gfid, written.clone())?;
+    let offsets = damaged.into_iter().flat_map(|range| range.step_by(PIECE_BYTES as usize));
+    let is_good = |offset| checksums.patch(gfid, offset).is_some_and(|patch| patch.covers(offset, written.clone()));
+    let pieces = offsets.map(|offset| (offset, checksums.known_sum(gfid, offset)));
+    Ok(pieces.filter(|(offset, sum)| sum.is_some() || !is_good(*offset)).collect())
+}

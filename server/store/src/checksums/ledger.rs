@@ -1,0 +1,400 @@
+//! An open ledger: its parts, the recovery after a crash, and the life of a file's row.
+//!
+//! An error of a method here is an error of the ledger, never of a user's file.
+
+use super::backlog::Backlog;
+use super::directory::{Directory, LEDGER, UNFINISHED, names};
+use super::header::{Header, Progress};
+use super::intents::Target;
+use super::journal::Journal;
+use super::marks::Marks;
+use super::objects;
+use super::pieces::{
+    ALL, PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, bytes_of, length_in, only, pieces_of, sum_of,
+};
+use super::rows::{Encoded, Rows};
+use super::sums::Sums;
+use super::table::{PARTS_DIR, Row, TableId};
+use super::walk::Position;
+use crate::files::DataFile as _;
+use crate::fs::File;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use rustix::fs::OFlags;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+/// What a piece's checksum says of its content.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Verdict {
+    Good,
+    Damaged,
+    Unknown,
+}
+
+/// The checksums of one brick.
+pub struct Ledger {
+    pub dir: Directory,
+    pub header: Header,
+    pub rows: Rows,
+    pub sums: Sums,
+    pub backlog: Backlog,
+    pub found_pieces: u64,
+    /// See `Checksums::take_found`.
+    pub found: Marks,
+    pub repaired_pieces: u64,
+    journal: Journal,
+    /// The deleted files whose rows may still be on the disk, each with the period of the deletion.
+    deleted: BTreeMap<Gfid, u64>,
+    period: u64,
+    /// The position of the walk that the running checkpoint covers.
+    covered_walk: Option<Position>,
+    /// The header on the disk says that the brick is in use.
+    is_active: bool,
+}
+
+impl Ledger {
+    fn new(header: Header, tables: BTreeSet<TableId>) -> Result<Ledger, Errno> {
+        let dir = header.dir().clone();
+        Ok(Ledger {
+            header,
+            rows: Rows::new(dir.clone(), tables),
+            sums: Sums::new(dir.clone()),
+            backlog: Backlog::default(),
+            found_pieces: 0,
+            found: Marks::default(),
+            repaired_pieces: 0,
+            journal: Journal::new(dir.clone())?,
+            deleted: BTreeMap::new(),
+            period: 0,
+            covered_walk: None,
+            is_active: false,
+            dir,
+        })
+    }
+
+    /// A new ledger in an empty directory.
+    pub fn create(dir: Directory) -> Result<Ledger, Errno> {
+        let mut ledger = Ledger::new(Header::new(dir), BTreeSet::new())?;
+        ledger.walk_from(Some(Position::START));
+        ledger.journal.trim()?;
+        ledger.activate()?;
+        Ok(ledger)
+    }
+
+    /// Opens a ledger, and drops the checksums that the last process may have outdated.
+    pub fn open(header: Header, lost_power: bool) -> Result<Ledger, Errno> {
+        let names = names(&header.dir().dot, LEDGER)?;
+        let mut ledger = Ledger::new(header, names.iter().filter_map(|name| TableId::parse_top(name)).collect())?;
+        names.iter().filter(|name| name.ends_with(UNFINISHED)).try_for_each(|name| ledger.dir.remove(name))?;
+        let journaled = if lost_power { None } else { ledger.journal.resume() };
+        let (state, tables) = (&ledger.header.state, ledger.rows.stored_count());
+        let is_closed = state.closed_with.is_some() || state.progress.is_closed;
+        let knows_changes = state.is_extended && (is_closed || journaled.is_some());
+        ledger.walk_from(match state.closed_with {
+            Some(count) if count == tables => None,
+            None if knows_changes && tables >= state.progress.least_tables => state.progress.walk,
+            _ => Some(Position::START),
+        });
+        ledger.header.state.progress.least_tables = tables;
+        let intents = &ledger.header.state.intents;
+        let outdated = match journaled {
+            Some(exact) => exact,
+            None if is_closed && intents.is_empty() => ledger.journal.trim().map(|()| Vec::new())?,
+            None => {
+                ledger.journal.discard()?;
+                intents.tables().for_each(|table| ledger.rows.discard_later(table));
+                intents.ranges().collect()
+            }
+        };
+        for (gfid, pieces) in outdated {
+            ledger.backlog.queue_visit(Gfid(gfid));
+            ledger.rows.forget_later(Gfid(gfid), pieces);
+        }
+        // No request waits for this yet. If the disk refuses it, the first change tries again.
+        ledger.activate().ok();
+        Ok(ledger)
+    }
+
+    /// The ledger of a sealed image. It neither writes nor hashes, so it can be open several times. Checksums that are lost
+    /// count as `POISON`, because computing them again would make damaged data valid.
+    pub fn frozen(header: Header) -> Result<Ledger, Errno> {
+        let mut ledger = Ledger::new(header, BTreeSet::new())?;
+        ledger.rows.freeze();
+        ledger.backlog.walk_from(ledger.header.state.progress.walk);
+        ledger.is_active = true;
+        Ok(ledger)
+    }
+
+    pub fn is_frozen(&self) -> bool {
+        self.header.is_frozen
+    }
+
+    /// Whether an image lacks a row that it would have for a file with data.
+    pub fn has_lost_row(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        Ok(self.is_frozen() && self.rows.get(gfid)?.is_none() && (!self.backlog.doubts(gfid) || self.rows.has_loss()))
+    }
+
+    /// Precedes the first change. What the last process left in the page cache becomes durable.
+    pub fn activate(&mut self) -> Result<(), Errno> {
+        if !self.is_active {
+            self.header.state.closed_with = None;
+            self.header.state.progress.is_closed = false;
+            match self.dir.sync(PARTS_DIR) {
+                Ok(()) | Err(Errno::ENOENT) => self.dir.sync(".")?,
+                Err(error) => return Err(error),
+            }
+            self.header.save()?;
+            self.is_active = true;
+        }
+        Ok(())
+    }
+
+    /// Follows the last checkpoint, and spares the next process the walk.
+    pub fn deactivate(&mut self) -> Result<(), Errno> {
+        self.note_losses();
+        if self.backlog.unsettled().next().is_none() {
+            let state = &mut self.header.state;
+            (self.is_active, state.progress.is_closed) = (false, true);
+            state.closed_with = state.progress.walk.is_none().then(|| self.rows.stored_count());
+        }
+        self.header.save()
+    }
+
+    /// Sets the position of the walk; `None` if the ledger needs none.
+    pub fn walk_from(&mut self, position: Option<Position>) {
+        self.backlog.walk_from(position);
+        (self.header.state.progress.walk, self.covered_walk) = (position, position);
+        // The next change or checkpoint saves the header first.
+        self.is_active = false;
+    }
+
+    /// Starts a walk if a table has been lost.
+    pub fn note_losses(&mut self) {
+        if self.rows.take_loss() {
+            tracing::warn!("a part of a checksum ledger is missing or damaged, and is being rebuilt");
+            self.walk_from(Some(Position::START));
+        }
+    }
+
+    /// Begins a checkpoint, and returns the tables that it has to store.
+    pub fn begin_checkpoint(&mut self) -> Result<Vec<Encoded>, Errno> {
+        self.note_losses();
+        self.activate()?;
+        self.period += 1;
+        self.journal.begin_period(self.backlog.unsettled());
+        self.covered_walk = self.backlog.position();
+        let tables = self.rows.snapshot(self.header.state.is_extended)?;
+        if self.header.state.progress.least_tables > self.rows.stored_count() {
+            self.header.state.progress.least_tables = self.rows.stored_count();
+            // Without this, a kill during the checkpoint only causes a needless walk.
+            self.header.write_changes().ok();
+        }
+        Ok(tables)
+    }
+
+    /// The checkpoint is durable. Intents stay if they were used in the last `idle_periods` before it.
+    pub fn end_checkpoint(&mut self, tables: &[Encoded], idle_periods: u64) -> Result<(), Errno> {
+        self.note_losses();
+        self.rows.note_stored(tables);
+        self.deleted.retain(|_, period| *period == self.period);
+        let state = &mut self.header.state;
+        state.progress = Progress { walk: self.covered_walk, least_tables: self.rows.stored_count(), is_closed: false };
+        state.intents.retire_before(self.period.saturating_sub(idle_periods));
+        self.journal.trim()
+    }
+
+    /// See `Header::intend`.
+    pub fn intend(&mut self, gfid: &Gfid, pieces: Range<u64>) -> Result<bool, Errno> {
+        let (id, table) = self.rows.table_of(gfid)?;
+        let has_regions = self.header.state.is_extended && table.rows().get(&gfid.0).is_some_and(Row::is_large);
+        let (pieces, is_table_costly) = (if has_regions { pieces } else { ALL }, table.totals().large_files > 0);
+        let is_top_costly = self.rows.top_totals(gfid).large_files > 0;
+        Ok(self.header.intend(Target { gfid: *gfid, pieces, table: id, is_table_costly, is_top_costly }, self.period))
+    }
+
+    /// Ensures that a file is compared with its row after a kill.
+    pub fn touch(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.activate()?;
+        self.journal.touch(gfid)
+    }
+
+    /// Has the background work compare a file with its row.
+    pub fn revisit(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        match self.backlog.has_room() {
+            true => self.backlog.queue_visit(*gfid),
+            false if self.backlog.doubts(gfid) => {}
+            false => self.walk_from(Some(Position::START)),
+        }
+        self.touch(gfid)
+    }
+
+    /// Ensures that the stored checksums of these pieces are not believed after a crash.
+    pub fn announce(&mut self, gfid: &Gfid, pieces: Range<u64>) -> Result<(), Errno> {
+        self.activate()?;
+        if !self.intend(gfid, pieces.clone())? {
+            self.header.save()?;
+        }
+        self.journal.note(gfid, pieces)
+    }
+
+    /// Ensures that a crash does not attach the row of a deleted file to a new one with the same gfid.
+    pub fn announce_new(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        if self.deleted.contains_key(gfid) { self.announce(gfid, ALL) } else { Ok(()) }
+    }
+
+    /// Forgets a file.
+    pub fn remove(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.activate()?;
+        if self.rows.get(gfid)?.is_some()
+            && let Some(row) = self.rows.remove(gfid)?
+        {
+            self.journal.touch(gfid)?;
+            if row.stored_size > 0 {
+                self.deleted.insert(*gfid, self.period);
+            }
+            if !row.pages.is_empty() {
+                self.sums.remove(gfid);
+            }
+        }
+        self.header.clear_wrong_size(gfid)?;
+        if self.header.state.marks.remove(gfid, ALL) | self.header.state.unreadable.remove(gfid, ALL) {
+            self.header.save()
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The size that a file should have, unless the ledger has to take the `actual` one.
+    pub fn known_size(&mut self, gfid: &Gfid, actual: impl FnOnce() -> u64) -> Result<Option<u64>, Errno> {
+        let size = self.rows.get(gfid)?.filter(|row| row.knows_size()).map(|row| row.size);
+        // Growth needs no intent, so after a crash a file may be longer than its row.
+        Ok(size.filter(|size| !self.backlog.doubts(gfid) || self.header.corrected_size(gfid, actual()) <= *size))
+    }
+
+    /// Gives a file a row if it lacks one, and returns the size that it should have. `None` if it cannot be verified.
+    pub fn size_for_reader(&mut self, gfid: &Gfid, file: &File) -> Result<Option<u64>, Errno> {
+        if let Some(size) = self.known_size(gfid, || file.size().unwrap_or(u64::MAX))? {
+            return Ok(Some(size));
+        }
+        if self.is_frozen() {
+            return self.has_lost_row(gfid)?.then(|| file.size()).transpose();
+        }
+        match file.size() {
+            Ok(0) if self.rows.get(gfid)?.is_none() && self.marked(gfid, ALL).is_empty() => Ok(None),
+            Ok(size) if objects::is_current(&self.dir.dot, gfid, file) == Some(true) => {
+                self.adopt_size(gfid, file, size).map(|()| Some(self.header.corrected_size(gfid, size)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Takes a file's actual size as right, unless it is known to be wrong. The affected pieces lose their checksums.
+    pub fn adopt_size(&mut self, gfid: &Gfid, file: &File, actual: u64) -> Result<(), Errno> {
+        let size = self.header.corrected_size(gfid, actual);
+        let old = self.rows.get(gfid)?.map(|row| row.size);
+        let (first, end) = (old.unwrap_or(0).min(size) / PIECE_BYTES, size.div_ceil(PIECE_BYTES));
+        match old {
+            None => self.announce_new(gfid)?,
+            Some(old) if old <= size && !old.is_multiple_of(PIECE_BYTES) => {
+                _ = self.check_piece(gfid, first, hash_piece(file, first, old))?
+            }
+            Some(_) => {}
+        }
+        self.header.state.marks.remove(gfid, size.max(actual).div_ceil(PIECE_BYTES)..ALL.end);
+        self.rows.update(gfid, |row| {
+            row.size = size;
+            row.unknown.remove(end..ALL.end);
+            row.forget(first..end);
+        })
+    }
+
+    /// The checksums of some pieces. Those of a lost page are queued for hashing.
+    pub fn expected(&mut self, gfid: &Gfid, pieces: &Range<u64>) -> Result<Vec<Sum>, Errno> {
+        if self.has_lost_row(gfid)? {
+            return Ok(pieces.clone().map(|_| POISON).collect());
+        }
+        let Some(row) = self.rows.get(gfid)? else { return Ok(pieces.clone().map(|_| UNKNOWN).collect()) };
+        let (mut sums, mut lost) = (self.sums.get(gfid, row, pieces), Ranges::default());
+        for (piece, sum) in (pieces.start..pieces_of(&(0..row.size)).end).zip(&sums) {
+            if *sum == UNKNOWN && !row.unknown.contains(piece) {
+                lost.insert(only(piece));
+            }
+        }
+        if self.is_frozen() {
+            lost.within(ALL).flatten().for_each(|piece| sums[(piece - pieces.start) as usize] = POISON);
+            return Ok(sums);
+        }
+        lost.all().iter().try_for_each(|pieces| self.rows.update(gfid, |row| row.forget(pieces.clone())))?;
+        Ok(sums)
+    }
+
+    /// Compares a piece's checksums. Where the ledger has none, its mark decides.
+    pub fn judge(&self, gfid: &Gfid, piece: u64, expected: Sum, found: Sum) -> Verdict {
+        match expected == UNKNOWN || found == UNKNOWN {
+            true if self.header.state.marks.count(gfid, only(piece)) == 0 => Verdict::Unknown,
+            false if expected == found => Verdict::Good,
+            _ => Verdict::Damaged,
+        }
+    }
+
+    /// Verifies one piece whose checksum is about to be dropped. Damage is marked durably.
+    pub fn check_piece(&mut self, gfid: &Gfid, piece: u64, found: Sum) -> Result<Verdict, Errno> {
+        let expected = self.expected(gfid, &only(piece))?[0];
+        let verdict = self.judge(gfid, piece, expected, found);
+        if verdict == Verdict::Damaged && expected != POISON {
+            self.mark(gfid, only(piece));
+            self.header.save()?;
+        }
+        Ok(verdict)
+    }
+
+    pub fn mark(&mut self, gfid: &Gfid, pieces: Range<u64>) {
+        let is_first = self.header.state.marks.count(gfid, ALL) == 0;
+        let count = self.header.state.marks.insert(gfid, pieces.clone());
+        self.found_pieces += count;
+        if count > 0 {
+            self.found.insert(gfid, pieces.clone());
+        }
+        #[cfg(any(test, feature = "simulated"))]
+        crate::sim::disk::note_mark(&self.dir.dot, *gfid, bytes_of(&pieces));
+        if is_first && count > 0 {
+            tracing::warn!(%gfid, bytes = ?bytes_of(&pieces), "a file does not match its checksums");
+        }
+    }
+
+    /// The damaged and the unreadable among some pieces.
+    pub fn marked(&self, gfid: &Gfid, pieces: Range<u64>) -> Ranges {
+        let mut all = Ranges::default();
+        for marks in [&self.header.state.marks, &self.header.state.unreadable] {
+            marks.within(gfid, pieces.clone()).into_iter().for_each(|marked| all.insert(marked));
+        }
+        all
+    }
+
+    /// Clears the marks of pieces that have new content. After a crash, a stale mark would make that content unreadable,
+    /// and a missing one could let the old content pass. So both are synced, the content first.
+    pub fn unmark_rewritten(&mut self, gfid: &Gfid, rewritten: &Ranges) -> Result<(), Errno> {
+        let mut was_marked = false;
+        for pieces in rewritten.all() {
+            self.header.state.patches.remove_all(gfid, pieces);
+            was_marked |= self.header.state.unreadable.remove(gfid, pieces.clone());
+            was_marked |= self.header.state.marks.remove(gfid, pieces.clone());
+        }
+        if !was_marked {
+            return Ok(());
+        }
+        // The store's own descriptor still gets a write-back error, and reports it at the next sync.
+        if let Ok(Some(file)) = objects::open(&self.dir.dot, gfid, OFlags::empty()) {
+            file.sync_data().ok();
+        }
+        self.header.save()
+    }
+}
+
+/// The checksum of the part of a piece that lies below `size`; `UNKNOWN` if it cannot be read.
+pub fn hash_piece(file: &File, piece: u64, size: u64) -> Sum {
+    let mut data = [0; PIECE];
+    let read = file.read_up_to(&mut data[..length_in(&only(piece), size) as usize], piece * PIECE_BYTES);
+    read.map_or(UNKNOWN, |_| sum_of(&data))
+}

@@ -1,0 +1,378 @@
+//! The effect log of a brick: two preallocated segments used in turn, one record for each effect, written
+//! before the effect is applied (PROTOCOL 1). A plain `pwrite` survives SIGKILL; space is taken when the
+//! brick is made, so a full disk cannot keep an effect from being logged. On btrfs that takes `on_full_disk`.
+//!
+//! Segment: 32 bytes of header (magic, version, generation), then records of
+//! (length u32, crc32c u32, postcard bytes); a zero length ends the segment.
+
+use crate::fs::{self, File};
+use anyhow::Context as _;
+use brickfs_common::errno::Errno;
+use brickfs_records::effect::Effect;
+use rustix::fs::OFlags;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Bytes of one segment.
+pub const SEGMENT_BYTES: u64 = 4 << 20;
+const MAGIC: &[u8; 8] = b"BFSLOG01";
+/// Bytes before the first record of a segment.
+pub const HEADER_BYTES: u64 = 32;
+/// Longest record: an xattr of 64 KiB with names, with room.
+pub const RECORD_MAX_BYTES: u64 = 512 << 10;
+/// The rest of a segment is only read if its end mark is not within this many bytes.
+const FIRST_READ_BYTES: usize = 256 << 10;
+
+/// The open effect log of one brick.
+pub struct EffectLog {
+    segments: [Arc<File>; 2],
+    current: usize,
+    generation: u64,
+    end: u64,
+    buffer: Vec<u8>,
+    make_room: Box<dyn Fn() -> bool + Send + Sync>,
+    /// What the current segment began with is on the disk, or nobody has to rely on it.
+    is_head_flushed: Arc<AtomicBool>,
+    /// That could not be written. The kernel says so once: what a later flush says of the same pages is nothing.
+    has_failed: Arc<AtomicBool>,
+    /// The records that were appended since the last rotation or the start, and how many fill a segment.
+    #[cfg(any(test, feature = "simulated"))]
+    pub(super) record_limit: (usize, Option<usize>),
+}
+
+fn header(generation: u64) -> [u8; HEADER_BYTES as usize] {
+    let mut bytes = [0u8; HEADER_BYTES as usize];
+    bytes[..8].copy_from_slice(MAGIC);
+    bytes[8..16].copy_from_slice(&generation.to_le_bytes());
+    bytes
+}
+
+impl EffectLog {
+    /// Makes the two segments in `dir` (a brick's `.brickfs/log`).
+    pub fn create(dir: &Path) -> anyhow::Result<()> {
+        fs::create_dir(dir)?;
+        for (index, name) in ["0", "1"].iter().enumerate() {
+            let file = File::open_with(dir.join(name), OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?;
+            if fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, SEGMENT_BYTES).is_err() {
+                file.write_all_at(&vec![0u8; SEGMENT_BYTES as usize], 0)
+                    .context("no space for the effect log (2 x 4 MiB)")?;
+            }
+            file.write_all_at(&header(1 - index as u64), 0)?;
+            file.sync_all()?;
+        }
+        Ok(())
+    }
+
+    /// Opens the log and reads every record, oldest first.
+    pub fn open(dir: &Path) -> anyhow::Result<(EffectLog, Vec<Effect>)> {
+        EffectLog::open_with(dir, OFlags::RDWR)
+    }
+
+    /// The same with this access mode.
+    pub fn open_with(dir: &Path, access: OFlags) -> anyhow::Result<(EffectLog, Vec<Effect>)> {
+        let open = |name: &str| {
+            File::open_with(dir.join(name), access)
+                .with_context(|| format!("effect log segment {} is missing", dir.join(name).display()))
+        };
+        let segments = [open("0")?, open("1")?].map(Arc::new);
+        let mut generations = [0u64; 2];
+        for (file, generation) in segments.iter().zip(generations.iter_mut()) {
+            let mut head = [0u8; HEADER_BYTES as usize];
+            file.read_exact_at(&mut head, 0).context("effect log segment is truncated")?;
+            anyhow::ensure!(
+                &head[..8] == MAGIC,
+                "effect log segment has the format '{}', this brickd reads '{}'",
+                head[..8].escape_ascii(),
+                MAGIC.escape_ascii()
+            );
+            *generation = u64::from_le_bytes(head[8..16].try_into().expect("eight bytes"));
+        }
+        let current = usize::from(generations[1] > generations[0]);
+        let mut effects = Vec::new();
+        read_records(&segments[1 - current], &mut effects).context("cannot read the effect log")?;
+        let end = read_records(&segments[current], &mut effects).context("cannot read the effect log")?;
+        let generation = generations[current];
+        let (buffer, is_head_flushed) = (Vec::with_capacity(4096), Arc::new(AtomicBool::new(true)));
+        let has_failed = Arc::default();
+        Ok((
+            EffectLog {
+                segments,
+                current,
+                generation,
+                end,
+                buffer,
+                make_room: Box::new(|| false),
+                is_head_flushed,
+                has_failed,
+                #[cfg(any(test, feature = "simulated"))]
+                record_limit: (0, None),
+            },
+            effects,
+        ))
+    }
+
+    /// A write that fails with ENOSPC is repeated as long as `make_room` frees some space.
+    pub fn on_full_disk(&mut self, make_room: impl Fn() -> bool + Send + Sync + 'static) {
+        self.make_room = Box::new(make_room);
+    }
+
+    fn write(&self, segment: usize, bytes: &[u8], offset: u64) -> Result<(), Errno> {
+        loop {
+            match self.segments[segment].write_all_at(bytes, offset).map_err(Errno::from) {
+                Err(Errno::ENOSPC) if (self.make_room)() => {}
+                written => return written,
+            }
+        }
+    }
+
+    /// Every record, oldest first.
+    pub fn records(&self) -> Vec<Effect> {
+        let mut effects = Vec::new();
+        for segment in [1 - self.current, self.current] {
+            if let Err(error) = read_records(&self.segments[segment], &mut effects) {
+                tracing::error!("cannot read the effect log: {error}");
+            }
+        }
+        effects
+    }
+
+    /// Work that flushes what the log begins with since it was turned; may sleep. The next turn waits for it, and after an
+    /// error nothing more is written.
+    pub fn head_flusher(&mut self) -> Result<impl FnOnce() -> Result<(), Errno> + Send + use<>, Errno> {
+        let (file, is_flushed) = (self.file()?, Arc::new(AtomicBool::new(false)));
+        self.is_head_flushed = is_flushed.clone();
+        let has_failed = self.has_failed.clone();
+        Ok(move || {
+            let synced = file.sync_data();
+            has_failed.fetch_or(synced.is_err(), Ordering::Release);
+            is_flushed.store(synced.is_ok(), Ordering::Release);
+            Ok(synced?)
+        })
+    }
+
+    /// Whether a sync of the log's head has failed.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Acquire)
+    }
+
+    /// The segment that is written now.
+    pub fn file(&self) -> Result<File, Errno> {
+        Ok(self.segments[self.current].try_clone()?)
+    }
+
+    /// Both segments, the older one first.
+    pub fn segments(&self) -> [Arc<File>; 2] {
+        [1 - self.current, self.current].map(|segment| self.segments[segment].clone())
+    }
+
+    /// Whether the current segment has no room for one more record of any size.
+    pub fn is_full(&self) -> bool {
+        #[cfg(any(test, feature = "simulated"))]
+        if matches!(self.record_limit, (count, Some(most)) if count >= most) {
+            return true;
+        }
+        self.end + RECORD_MAX_BYTES + 8 > SEGMENT_BYTES
+    }
+
+    /// Turns to the other segment, which loses its old records; `kept` are written at its head: the
+    /// results that clients have not acknowledged yet, the first ones if there are too many (PROTOCOL 13).
+    pub fn turn(&mut self, kept: &[Effect]) -> Result<(), Errno> {
+        if !self.is_head_flushed.load(Ordering::Acquire) {
+            // What the other segment has on the disk would go before this one has it there.
+            let synced = self.segments[self.current].sync_data();
+            self.has_failed.fetch_or(synced.is_err(), Ordering::Release);
+            synced?;
+        }
+        if self.has_failed() {
+            return Err(Errno::EIO);
+        }
+        let next = 1 - self.current;
+        // The end mark first: a crash before the header leaves the old generation with no records.
+        self.write(next, &[0u8; 8], HEADER_BYTES)?;
+        self.generation += 1;
+        self.write(next, &header(self.generation), 0)?;
+        self.current = next;
+        self.end = HEADER_BYTES;
+        for (index, effect) in kept.iter().enumerate() {
+            // Half is for what comes.
+            if self.end > SEGMENT_BYTES / 2 {
+                tracing::warn!(
+                    left_out = kept.len() - index,
+                    "the effect log has no room for all unacknowledged results"
+                );
+                break;
+            }
+            self.append(effect)?;
+        }
+        #[cfg(any(test, feature = "simulated"))]
+        {
+            self.record_limit.0 = 0;
+        }
+        Ok(())
+    }
+
+    /// Writes one record. It survives the death of this process from here on.
+    pub fn append(&mut self, effect: &Effect) -> Result<(), Errno> {
+        if self.has_failed() {
+            return Err(Errno::EIO);
+        }
+        let mut buffer = std::mem::take(&mut self.buffer);
+        buffer.clear();
+        buffer.extend_from_slice(&[0u8; 8]);
+        let mut buffer = postcard::to_extend(effect, buffer).map_err(|_| Errno::EIO)?;
+        let length = (buffer.len() - 8) as u32;
+        let crc = crc32c::crc32c(&buffer[8..]);
+        buffer[..4].copy_from_slice(&length.to_le_bytes());
+        buffer[4..8].copy_from_slice(&crc.to_le_bytes());
+        buffer.extend_from_slice(&[0u8; 8]); // the end mark moves with the record
+        if u64::from(length) > RECORD_MAX_BYTES || self.end + buffer.len() as u64 > SEGMENT_BYTES {
+            self.buffer = buffer;
+            return Err(Errno::EFBIG);
+        }
+        self.write(self.current, &buffer, self.end)?;
+        self.end += u64::from(length) + 8;
+        #[cfg(any(test, feature = "simulated"))]
+        {
+            tracing::debug!("logs {effect:?}");
+            self.record_limit.0 += 1;
+        }
+        self.buffer = buffer;
+        Ok(())
+    }
+}
+
+/// Reads the records of a segment into `effects`; answers the offset behind the last good one.
+fn read_records(file: &File, effects: &mut Vec<Effect>) -> std::io::Result<u64> {
+    let (known, mut bytes) = (effects.len(), Vec::with_capacity(FIRST_READ_BYTES));
+    // A read stops short of a bad sector, which does no harm if it lies beyond the end mark.
+    loop {
+        let offset = bytes.len() as u64;
+        let count = rustix::io::retry_on_intr(|| fs::pread_spare(file, &mut bytes, offset))?;
+        let end = parse_records(&bytes, effects);
+        let has_end_mark = bytes.get(end as usize..).is_some_and(|rest| rest.starts_with(&[0; 8]));
+        if has_end_mark || count == 0 || bytes.len() as u64 >= SEGMENT_BYTES {
+            return Ok(end);
+        }
+        effects.truncate(known);
+        bytes.reserve_exact(SEGMENT_BYTES as usize - bytes.len());
+    }
+}
+
+/// The same of the bytes of a segment.
+pub fn parse_records(bytes: &[u8], effects: &mut Vec<Effect>) -> u64 {
+    let mut at = HEADER_BYTES as usize;
+    while at + 8 <= bytes.len() {
+        let word = |i: usize| u32::from_le_bytes([bytes[i], bytes[i + 1], bytes[i + 2], bytes[i + 3]]);
+        let (length, crc) = (word(at) as usize, word(at + 4));
+        if length == 0 || length as u64 > RECORD_MAX_BYTES || at + 8 + length > bytes.len() {
+            break;
+        }
+        let body = &bytes[at + 8..at + 8 + length];
+        if crc32c::crc32c(body) != crc {
+            break;
+        }
+        let Ok(effect) = postcard::from_bytes(body) else { break };
+        effects.push(effect);
+        at += 8 + length;
+    }
+    at as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use brickfs_common::attr::Timestamp;
+    use brickfs_records::effect::{Outcome, Step};
+    use brickfs_records::meta::Position;
+
+    fn effect(stamp: u64) -> Effect {
+        let step = Step::TouchDir { gfid: [1; 16], subdirs: None };
+        Effect {
+            position: Position { epoch: 1, seq: stamp },
+            time: Timestamp { sec: 5, nsec: 6 },
+            client: [7; 16],
+            request: stamp,
+            steps: vec![step],
+            outcome: Outcome::default(),
+        }
+    }
+
+    #[test]
+    fn segments_and_records_keep_their_golden_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        EffectLog::create(&path).unwrap();
+        EffectLog::open(&path).unwrap().0.append(&effect(300)).unwrap();
+        let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
+        let segment = std::fs::read(path.join("0")).unwrap();
+        assert_eq!(segment.len() as u64, SEGMENT_BYTES);
+        assert_eq!(hex(&segment[..32]), format!("{:0<64}", "4246534c4f47303101"));
+        let golden = "2f00000036c6ce5201ac020a0607070707070707070707070707070707ac02010a01010101010101010101010101010101\
+                      000000000000";
+        assert_eq!(hex(&segment[32..32 + 8 + 0x2f]), golden);
+        assert!(segment[32 + 8 + 0x2f..].iter().all(|b| *b == 0));
+    }
+
+    #[test]
+    fn a_log_of_another_version_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        EffectLog::create(&path).unwrap();
+        File::open_with(path.join("0"), OFlags::WRONLY).unwrap().write_all_at(b"BFSLOG02", 0).unwrap();
+        let error = EffectLog::open(&path).err().unwrap().to_string();
+        assert!(error.contains("02") && error.contains("01"), "{error}");
+    }
+
+    #[test] // PROTOCOL 1, 13
+    fn records_survive_reopening_and_a_turn_keeps_what_is_asked() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        EffectLog::create(&path).unwrap();
+        let (mut log, before) = EffectLog::open(&path).unwrap();
+        assert!(before.is_empty());
+        for stamp in 1..=3 {
+            log.append(&effect(stamp)).unwrap();
+        }
+        let (mut log, read) = EffectLog::open(&path).unwrap();
+        assert_eq!(read, [effect(1), effect(2), effect(3)]);
+        log.turn(&[effect(2)]).unwrap();
+        log.append(&effect(4)).unwrap();
+        let (mut log, read) = EffectLog::open(&path).unwrap();
+        assert_eq!(read.iter().map(|e| e.position.seq).collect::<Vec<_>>(), [1, 2, 3, 2, 4]);
+        log.turn(&[]).unwrap();
+        let (_, read) = EffectLog::open(&path).unwrap();
+        assert_eq!(read.iter().map(|e| e.position.seq).collect::<Vec<_>>(), [2, 4]);
+    }
+
+    #[test]
+    fn a_full_segment_is_read_to_its_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        EffectLog::create(&path).unwrap();
+        let (mut log, mut written) = EffectLog::open(&path).unwrap();
+        while !log.is_full() {
+            let next = effect(written.len() as u64);
+            written.push(Effect { steps: vec![next.steps[0].clone(); 100], ..next });
+            log.append(written.last().unwrap()).unwrap();
+        }
+        let (reopened, read) = EffectLog::open(&path).unwrap();
+        assert!(read == written && reopened.end == log.end);
+    }
+
+    #[test]
+    fn a_torn_record_ends_the_log_and_is_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        EffectLog::create(&path).unwrap();
+        let (mut log, _) = EffectLog::open(&path).unwrap();
+        log.append(&effect(1)).unwrap();
+        let end = log.end;
+        log.append(&effect(2)).unwrap();
+        log.segments[log.current].write_all_at(&[0xff], end + 12).unwrap();
+        let (mut log, read) = EffectLog::open(&path).unwrap();
+        assert_eq!(read, [effect(1)]);
+        log.append(&effect(3)).unwrap();
+        assert_eq!(EffectLog::open(&path).unwrap().1, [effect(1), effect(3)]);
+    }
+}

@@ -1,0 +1,394 @@
+//! The brick as decisions see it: what a name, an object or a directory is now, and the ways to change it.
+
+use super::apply::{self, DEFAULT_ACL};
+use super::attributes::compute_attr;
+use super::copies::{self, handover};
+use super::dirs::{limbo_gfid, read_meta_of_dir};
+use super::freeing::unlink_last;
+use super::{
+    PosixStore, ReadError, dir_handle_path, errno, handle_path, own_names, proc_path, read_meta, records, redo, tracked,
+};
+use crate::files::FileStore as _;
+use crate::fs::{self, Stat};
+use crate::posix::parts;
+use crate::{BrickStore, InodeSearch, Metadata, Overwriting, PendingPart, Space, WritableFile, WritableStore};
+use brickfs_common::attr::{Attr, Kind, Timestamp};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{Gfid, TxId};
+use brickfs_records::effect::{Claim, Commitment, Effect, Stamp, Step};
+use brickfs_records::handover::{Image, PieceReader};
+use brickfs_records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
+use brickfs_replication::key::Key;
+use rustix::fs::{Mode, OFlags};
+use std::sync::Arc;
+
+/// Lines about damage that are kept for `volume status`.
+const DAMAGE_LINES_MAX: usize = 100;
+/// Directories that are shown above a name in a message.
+const SHOWN_DEPTH_MAX: usize = 64;
+
+impl WritableStore for PosixStore {
+    fn open_writable(&mut self, gfid: &Gfid) -> Result<Arc<dyn WritableFile>, Errno> {
+        self.expect_changes([*gfid]);
+        Ok(Arc::new(tracked::open(self, gfid)?))
+    }
+
+    fn turn_log(&mut self, kept: &[Effect]) -> Result<(), Errno> {
+        let turned = self.log.turn(kept);
+        if self.log.has_failed() { self.syncing.record(turned) } else { turned }
+    }
+
+    fn append(&mut self, effect: &Effect) -> Result<(), Errno> {
+        self.log.append(effect)
+    }
+
+    fn apply(&mut self, step: &Step, at: &Stamp) -> Result<(), Errno> {
+        self.expect_step(step);
+        match self.apply_step(step, at) {
+            // Steps are idempotent.
+            Err(Errno::ENOSPC) if self.ballast.makes_room_for(step) => self.apply_step(step, at),
+            applied => applied,
+        }
+    }
+
+    fn redo(&mut self, effect: &Effect) -> Result<bool, Errno> {
+        effect.steps.iter().for_each(|step| self.expect_step(step));
+        redo::redo_effect(self, effect)
+    }
+
+    fn undo_make(&mut self, gfid: &Gfid, kind: Kind) {
+        self.expect_changes([*gfid]);
+        self.undo_make_object(gfid, kind);
+    }
+
+    fn heal_file_handle(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<(), Errno> {
+        self.doubt_usage();
+        let dir = self.dir(parent)?;
+        self.make_bucket(gfid)?;
+        let link = || fs::linkat(&dir, name, &self.handles, handle_path(gfid));
+        apply::unless(self.checksums.relink(gfid, link), rustix::io::Errno::EXIST)
+    }
+
+    fn drop_dir_handle(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        self.expect_changes([*gfid]);
+        self.forget_dir(gfid)
+    }
+
+    fn drop_unfinished(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        self.drop_unfinished_file(gfid)
+    }
+
+    fn delete_orphan(&mut self, gfid: &Gfid) -> Result<(), Errno> {
+        if !self.is_orphan(gfid) {
+            return Ok(());
+        }
+        self.expect_changes([*gfid]);
+        self.files.pop(gfid);
+        self.metas.pop(gfid);
+        let (dir, path) = parts::orphan_place(self, gfid);
+        self.checksums.delete(gfid, || apply::unless(unlink_last(dir, &path), rustix::io::Errno::NOENT))?;
+        self.orphaned.remove(gfid);
+        self.striped_orphans.remove(gfid);
+        Ok(())
+    }
+
+    fn copy_range(&mut self, source: (&Gfid, u64), target: (&Gfid, u64), length: u64) -> Result<u64, Errno> {
+        self.expect_changes([*target.0]);
+        let from = tracked::open(self, source.0)?;
+        tracked::open(self, target.0)?.copy_from((&from, source.1), target.1, length)
+    }
+
+    fn repair_data(&mut self, gfid: &Gfid, range: std::ops::Range<u64>, data: &[u8]) -> Result<u64, Errno> {
+        self.expect_repair(gfid);
+        copies::repair_data(self, gfid, range, data)
+    }
+
+    fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
+        self.expect_heal(key, content);
+        self.heal_step(|store| copies::take_over(store, key, content))
+    }
+
+    fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
+        keys.chunks(1).try_for_each(|key| {
+            self.expect_heal(&key[0], &[]);
+            self.heal_step(|store| copies::take_out(store, key))
+        })
+    }
+}
+
+impl BrickStore for PosixStore {
+    fn device(&self) -> u64 {
+        self.device
+    }
+
+    fn check_disk(&self) -> Result<(), Errno> {
+        let try_it = || -> Result<(), rustix::io::Errno> {
+            let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+            let file = fs::openat(&self.tmp, c".", flags, Mode::RUSR | Mode::WUSR)?;
+            fs::pwrite(&file, &[0], 0)?;
+            fs::fsync(&file)
+        };
+        match try_it().map_err(errno) {
+            Err(error) if error.is_of_disk() => Err(error),
+            // Full, say: that is no fault.
+            Ok(()) | Err(_) => self.syncing.record(Ok(())),
+        }
+    }
+
+    fn space(&self) -> Result<Space, Errno> {
+        let delayed = self.btrfs.as_ref().map_or(0, |btrfs| btrfs.delayed_bytes());
+        let s = fs::fstatvfs(&self.root).map_err(errno)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(s.f_frsize);
+        Ok(Space {
+            total_bytes: bytes(s.f_blocks),
+            free_bytes: bytes(s.f_bfree).saturating_sub(delayed),
+            available_bytes: bytes(s.f_bavail).saturating_sub(delayed),
+            total_inodes: s.f_files,
+            free_inodes: s.f_ffree,
+        })
+    }
+
+    fn flusher(&self) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
+        super::syncing::flusher(self)
+    }
+
+    fn prefetcher(&mut self, wanted: Metadata<'_>) -> Option<Box<dyn FnOnce() + Send>> {
+        super::prefetch::prefetcher(self, wanted)
+    }
+
+    fn overwriting(&mut self, gfid: &Gfid, offset: u64, barrier: Timestamp) -> Overwriting {
+        // Who asks meets the same error.
+        let Ok(file) = self.file(gfid) else { return Overwriting::Nothing };
+        let Ok((size, born)) = fs::size_and_birth(&file) else { return Overwriting::Old };
+        let is_young = born.is_some_and(|born| born > barrier.sec);
+        match size <= offset {
+            true => Overwriting::Nothing,
+            false if is_young => Overwriting::Young,
+            false => Overwriting::Old,
+        }
+    }
+
+    fn log_flusher(&self) -> Box<dyn FnOnce() -> Result<(), Errno> + Send> {
+        let file = self.log.file();
+        Box::new(self.syncing.on_log(move || Ok(file?.sync_data()?)))
+    }
+
+    fn log_head_flusher(&mut self) -> Option<Box<dyn FnOnce() + Send>> {
+        let flush = self.syncing.on_log(self.log.head_flusher().ok()?);
+        // The next sync returns the error.
+        Some(Box::new(move || flush().unwrap_or_default()))
+    }
+
+    fn log_is_full(&self) -> bool {
+        self.log.is_full()
+    }
+
+    fn log_records(&self) -> Vec<Effect> {
+        self.log.records()
+    }
+
+    fn choose_gfid(&mut self) -> Gfid {
+        self.gfids.next(fs::random(&self.root))
+    }
+
+    fn entry(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Meta>, Errno> {
+        let dir = match self.dir(parent) {
+            Ok(dir) => dir,
+            Err(Errno::ENOENT) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        let meta = match read_meta(|bytes| fs::getxattrat(&dir, name, META_XATTR, bytes)) {
+            Ok(meta) => meta,
+            Err(ReadError::Errno(error)) => return Err(error),
+            Err(ReadError::Damaged(problem)) => {
+                let path = self.shown_path(parent, name);
+                self.report_damage(format!("{path} in directory {parent}: {problem}"));
+                return Err(Errno::EIO);
+            }
+        };
+        if let Some(meta) = &meta {
+            self.heal_dir_handle(meta, parent, name)?;
+            self.metas.put(meta.gfid, meta.clone());
+        }
+        self.seen.put(parent, name, meta.as_ref().map(|meta| meta.gfid));
+        Ok(meta)
+    }
+
+    fn bears(&mut self, gfid: &Gfid, parent: &Gfid, name: &[u8]) -> Result<bool, Errno> {
+        match self.seen.get(parent, name) {
+            Some(found) => Ok(found == Some(*gfid)),
+            None => Ok(self.entry(parent, name)?.is_some_and(|meta| meta.gfid == *gfid)),
+        }
+    }
+
+    fn meta(&mut self, gfid: &Gfid) -> Result<Meta, Errno> {
+        if let Some(meta) = self.metas.get(gfid) {
+            return Ok(meta.clone());
+        }
+        let path = proc_path(&self.handles, handle_path(gfid).as_bytes());
+        let file = if *gfid == Gfid::ROOT { None } else { self.read_meta_of(gfid, &path)? };
+        let meta = match file {
+            Some(meta) => meta,
+            None => match self.dir(gfid) {
+                Ok(dir) => read_meta_of_dir(&dir)?,
+                Err(Errno::ENOENT) => {
+                    let path = parts::orphan_path(self, gfid);
+                    self.read_meta_of(gfid, &path)?.ok_or(Errno::ESTALE)?
+                }
+                Err(error) => return Err(error),
+            },
+        };
+        self.metas.put(*gfid, meta.clone());
+        Ok(meta)
+    }
+
+    fn find_inode(&mut self, ino: u64) -> Result<InodeSearch, Errno> {
+        self.inode_index.find(&self.handles, ino)
+    }
+
+    fn attr(&mut self, gfid: &Gfid) -> Result<Attr, Errno> {
+        let meta = self.meta(gfid)?;
+        let mut stat = self.stat_raw(gfid, &meta)?;
+        if meta.kind == Kind::File {
+            tracked::correct_stat(&self.checksums, gfid, &mut stat);
+        }
+        let change = if meta.kind == Kind::Directory { self.changes.of(gfid) } else { 0 };
+        Ok(compute_attr(&meta, &stat, names_of(self, gfid, &stat), change))
+    }
+
+    fn claim(&self, parent: &Gfid, name: &[u8]) -> Result<Option<Claim>, Errno> {
+        self.claims.get(parent, name)
+    }
+
+    fn has_claims(&self, dir: &Gfid) -> Result<bool, Errno> {
+        self.claims.has_any(dir)
+    }
+
+    fn has_dir(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
+        match self.dir(gfid) {
+            Ok(_) => Ok(true),
+            Err(Errno::ENOENT) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn dir_place(&self, gfid: &Gfid) -> Result<Option<(Gfid, Vec<u8>)>, Errno> {
+        let target = match fs::readlinkat(&self.handles, dir_handle_path(gfid)) {
+            Ok(target) => target,
+            Err(rustix::io::Errno::NOENT | rustix::io::Errno::INVAL) => return Ok(None),
+            Err(error) => return Err(errno(error)),
+        };
+        Ok(records::read_dir_handle(&target))
+    }
+
+    fn link_count(&mut self, gfid: &Gfid) -> Result<u32, Errno> {
+        let meta = self.meta(gfid)?;
+        let stat = self.stat_raw(gfid, &meta)?;
+        Ok(names_of(self, gfid, &stat))
+    }
+
+    fn default_acl(&mut self, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno> {
+        if self.meta(gfid)?.flags & HAS_DEFAULT_ACL == 0 {
+            return Ok(None);
+        }
+        self.xattr(gfid, DEFAULT_ACL.as_bytes()).map(Some)
+    }
+
+    fn names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+        self.dir_names(gfid, OFlags::empty(), usize::MAX)
+    }
+
+    fn first_names(&mut self, gfid: &Gfid, count: usize) -> Result<Vec<Vec<u8>>, Errno> {
+        self.dir_names(gfid, OFlags::empty(), count)
+    }
+
+    fn large_dir_reader(&mut self, gfid: &Gfid) -> Result<Option<super::NameReader>, Errno> {
+        self.reader_if_large(gfid)
+    }
+
+    fn scan_names(&mut self, gfid: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+        self.dir_names(gfid, OFlags::NOATIME, usize::MAX)
+    }
+
+    fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
+        handover::read_image(self, gfid)
+    }
+
+    fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
+        handover::piece_reader(self, gfid)
+    }
+
+    fn claimed_names(&self, dir: &Gfid) -> Result<Vec<Vec<u8>>, Errno> {
+        self.claims.names(dir)
+    }
+
+    fn pending_parts(&mut self) -> Result<Vec<PendingPart>, Errno> {
+        let mut damage = Vec::new();
+        let records = self.tx_records.pending_parts(&mut damage);
+        damage.into_iter().for_each(|line| self.report_damage(line));
+        records
+    }
+
+    fn commits(&mut self) -> Result<Vec<(TxId, Commitment, bool)>, Errno> {
+        let mut damage = Vec::new();
+        let records = self.tx_records.commits(&mut damage);
+        damage.into_iter().for_each(|line| self.report_damage(line));
+        records
+    }
+
+    fn claim_parents(&self) -> Result<Vec<Gfid>, Errno> {
+        self.claims.parents()
+    }
+
+    fn orphans(&self) -> Result<Vec<Gfid>, Errno> {
+        let names = own_names(&self.orphans)?;
+        Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
+    }
+
+    fn is_orphan(&self, gfid: &Gfid) -> bool {
+        self.orphaned.contains(gfid) || parts::is_filed(self, gfid)
+    }
+
+    fn note_striped_orphan(&mut self, gfid: Gfid) {
+        self.striped_orphans.insert(gfid);
+    }
+
+    fn shown_path(&mut self, parent: &Gfid, name: &[u8]) -> String {
+        let mut parts = vec![name.escape_ascii().to_string()];
+        let mut at = *parent;
+        while at != Gfid::ROOT && parts.len() < SHOWN_DEPTH_MAX {
+            match self.dir_place(&at) {
+                Ok(Some((above, name))) if above != limbo_gfid() => {
+                    parts.push(name.escape_ascii().to_string());
+                    at = above;
+                }
+                _ => {
+                    parts.push(format!("({at})"));
+                    break;
+                }
+            }
+        }
+        parts.push(self.path.display().to_string());
+        parts.reverse();
+        parts.join("/")
+    }
+
+    fn report_damage(&mut self, line: String) {
+        if self.is_redoing {
+            tracing::debug!(brick = %self.path.display(), "listing truncated: {line}");
+            return;
+        }
+        if self.damage.len() < DAMAGE_LINES_MAX && !self.damage.contains(&line) {
+            tracing::error!(brick = %self.path.display(), "{line}");
+            #[cfg(any(test, feature = "simulated"))]
+            crate::sim::disk::note_damage(&self.root, self.set, &line);
+            self.damage.push(line);
+        }
+    }
+}
+
+/// Links of a file that are names: neither its handle nor what is parked.
+fn names_of(store: &PosixStore, gfid: &Gfid, stat: &Stat) -> u32 {
+    let ours = 1 + store.parked_links.get(gfid).copied().unwrap_or(0);
+    (stat.st_nlink as u32).saturating_sub(ours)
+}

@@ -1,0 +1,114 @@
+//! Remembers that a brick's disk has failed to store something (R8).
+//!
+//! Linux reports a failed write-back once. It then keeps the unwritten pages in its cache as if they were on the disk. So
+//! the first error fails all later syncs of this process, and leaves a marker for the next one. That process drops the cached
+//! pages and recovers the brick as after a power loss: replicas heal it, and mounts report their unsynced writes as lost.
+//!
+//! The marker is an empty file. It is stored in the node's state directory and on the brick, because either disk may refuse.
+
+use super::mount_record;
+use crate::format::DOT_DIR;
+use crate::fs::{self, File};
+use anyhow::Context as _;
+use brickfs_common::cluster::map::MemberMap;
+use brickfs_common::errno::Errno;
+use rustix::fs::OFlags;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// The first error of a sync on one brick.
+#[derive(Default)]
+pub struct DiskError {
+    markers: Vec<PathBuf>,
+    /// Locked while the markers are written, so that no caller learns of the error before it is stored.
+    first: Mutex<Option<Errno>>,
+}
+
+impl DiskError {
+    /// Prepares the recovery from an earlier process's error, if there was one. Call it before anything reads the brick.
+    /// `notes` is the node's directory of notes on its bricks.
+    pub fn recover(member: &MemberMap, notes: &Path) -> anyhow::Result<DiskError> {
+        let marker = notes.join(format!("{}-{}.disk-error", member.brick, member.incarnation));
+        DiskError::recover_at(Path::new(&member.path), marker)
+            .with_context(|| format!("cannot recover {} from a disk error", member.path))
+    }
+
+    fn recover_at(brick: &Path, marker_on_node: PathBuf) -> io::Result<DiskError> {
+        let dot = brick.join(DOT_DIR);
+        let markers = vec![marker_on_node, dot.join("disk-error")];
+        if fs::exists(&markers[0])? || fs::exists(&markers[1])? {
+            tracing::warn!(brick = %brick.display(), "the disk has failed before: recovering as after a power loss");
+            match_cache_to_disk(&dot)?;
+            mount_record::note_disk_error(brick)?;
+            markers.iter().try_for_each(|marker| unless_missing(fs::remove_file(marker)).map(drop))?;
+        }
+        Ok(DiskError { markers, first: Mutex::default() })
+    }
+
+    /// Takes the result of a sync. Returns the first error that any sync has had.
+    pub(super) fn record(&self, result: Result<(), Errno>) -> Result<(), Errno> {
+        let mut first = lock(&self.first);
+        if let (None, Err(error)) = (*first, result) {
+            *first = Some(error);
+            let stored: Vec<io::Result<()>> = self.markers.iter().map(|marker| create_marker(marker)).collect();
+            if let [Err(cause), Err(_)] = &stored[..] {
+                tracing::error!(
+                    "cannot record the disk error ({cause}): reboot this node instead of restarting brickd"
+                );
+            }
+        }
+        first.map_or(Ok(()), Err)
+    }
+}
+
+/// For locks whose value no panic can leave half changed.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Needs no sync: a reboot counts as a power loss anyway, because a failed brick never records a clean shutdown.
+fn create_marker(marker: &Path) -> io::Result<()> {
+    if let Some(dir) = marker.parent().filter(|dir| !dir.ends_with(DOT_DIR)) {
+        fs::create_dir_all(dir)?;
+    }
+    File::create(marker).map(drop)
+}
+
+fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Writes the log again and drops the cached file data. Otherwise a heal would compare pages that the disk does not have.
+fn match_cache_to_disk(dot: &Path) -> io::Result<()> {
+    // Only clean pages can be dropped. An error here belongs to the loss that is being recovered.
+    fs::syncfs(&File::open(dot)?).ok();
+    for dir in ["handles", "orphans"] {
+        each_file(&dot.join(dir), &|path| {
+            let file = File::open(path)?;
+            // Consumes the old error, which would otherwise fail the brick again at the file's next fsync.
+            fs::finish_writeback(&file).ok();
+            Ok(fs::drop_cache(&file)?)
+        })?;
+    }
+    each_file(&dot.join("log"), &|path| {
+        let file = File::open_with(path, OFlags::WRONLY)?;
+        fs::finish_writeback(&file).ok();
+        file.write_all_at(&fs::read(path)?, 0)?;
+        file.sync_all()
+    })
+}
+
+fn each_file(dir: &Path, visit: &dyn Fn(&Path) -> io::Result<()>) -> io::Result<()> {
+    for entry in unless_missing(fs::read_dir(dir.to_owned()))?.into_iter().flatten() {
+        match entry? {
+            (path, kind) if kind.is_dir() => each_file(&path, visit)?,
+            (path, kind) if kind.is_file() => visit(&path)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
