@@ -55,7 +55,7 @@ fn a_glusterfs_brick_is_equal_after_power_losses_adoption_replication_and_a_reba
 }
 
 #[test]
-fn soak_glusterfs_refuses_an_adopted_brick_and_continues_with_its_other_replica() {
+fn glusterfs_refuses_an_adopted_brick_and_continues_with_its_other_replica() {
     case(&[NEEDS, GLUSTERFS].concat(), |case| {
         let bench = Bench::new(case, Kind::Xfs, 1)?;
         let (before, brick) = (replicated(&bench, 3)?, bench.disk.path().join("g1"));
@@ -73,7 +73,7 @@ fn soak_glusterfs_refuses_an_adopted_brick_and_continues_with_its_other_replica(
 }
 
 #[test]
-fn soak_glusterfs_bricks_without_all_the_data_are_refused() {
+fn glusterfs_bricks_without_all_the_data_are_refused() {
     case(&[NEEDS, GLUSTERFS].concat(), |case| {
         let bench = Bench::new(case, Kind::Xfs, 1)?;
         let volumes = r#"write() { head -c 9M /dev/urandom >"$1/file"; }

@@ -14,6 +14,27 @@ use brickfs_tests::needs::BTRFS;
 use brickfs_tests::run::{project_dir, shell};
 use brickfs_tests::scrub::{self, Scrub};
 use brickfs_tests::tree::xattrs_of;
+use std::path::Path;
+
+fn adopt_with_power_losses_and_grow(bench: &mut Bench, tree: &Path) -> anyhow::Result<()> {
+    let before = census(tree)?;
+    power_loss::in_each_phase(bench, tree)?;
+    let report = bench.adopt_json(tree, &[])?;
+    ensure!(report["phase"] == "adopted" && report["resumed"] == true, "{report:#}");
+    ensure!(report["converted_count"] == report["names_count"], "{report:#}");
+    bench.must_serve_and_grow(&before)
+}
+
+#[test]
+fn a_small_tree_is_equal_after_power_losses_adoption_replication_and_a_rebalance() {
+    case(NEEDS, |case| {
+        let mut bench = Bench::new(case, Kind::Xfs, 2)?;
+        let tree = bench.filled("tree")?;
+        let add_files = r#"mkdir -p "$1/many/a/b" && for n in $(seq 100); do echo $n >"$1/many/a/b/$n"; done"#;
+        shell(add_files, &[&tree])?.ok()?;
+        adopt_with_power_losses_and_grow(&mut bench, &tree)
+    });
+}
 
 #[test]
 fn soak_a_debian_tree_is_equal_after_power_losses_adoption_replication_and_a_rebalance() {
@@ -25,12 +46,7 @@ fn soak_a_debian_tree_is_equal_after_power_losses_adoption_replication_and_a_reb
             &[&tree, &tar],
         )?
         .ok()?;
-        let before = census(&tree)?;
-        power_loss::in_each_phase(&mut bench, &tree)?;
-        let report = bench.adopt_json(&tree, &[])?;
-        ensure!(report["phase"] == "adopted" && report["resumed"] == true, "{report:#}");
-        ensure!(report["converted_count"] == report["names_count"], "{report:#}");
-        bench.must_serve_and_grow(&before)
+        adopt_with_power_losses_and_grow(&mut bench, &tree)
     });
 }
 

@@ -156,6 +156,18 @@ fn a_power_loss_while_special_files_are_replaced_keeps_their_links_and_the_direc
     });
 }
 
+#[test]
+fn an_adoption_resumes_after_power_losses_on_btrfs_and_ext4() {
+    case(&[NEEDS, BTRFS_SHUTDOWN].concat(), |case| {
+        for kind in [Kind::Btrfs, Kind::Ext4] {
+            let (calls, only_the_second) = (["linkat", "renameat", "syncfs"], |last| (last == 0).then_some(2));
+            let losses = before_calls(&mut Bench::new(case, kind, 1)?, (&calls, only_the_second), small_tree)?;
+            ensure!(losses == calls.len(), "{kind:?}: only {losses} points were reached");
+        }
+        Ok(())
+    });
+}
+
 fn before_every_call(case: &Case, kind: Kind) -> anyhow::Result<()> {
     let losses = before_calls(&mut Bench::new(case, kind, 1)?, all_calls(), small_tree)?;
     say(&format!("{kind:?}: {losses} power losses"));

@@ -26,7 +26,7 @@ fn wait_in_sync(bench: &Bench) -> anyhow::Result<String> {
 }
 
 #[test]
-fn soak_the_replicas_keep_an_adopted_tree_and_refill_its_replaced_disk() {
+fn the_replicas_keep_an_adopted_tree_and_refill_its_replaced_disk() {
     case(&[NEEDS, BTRFS].concat(), |case| {
         for kind in [Kind::Xfs, Kind::Btrfs] {
             let mut bench = Bench::new(case, kind, 3)?;
