@@ -47,7 +47,7 @@ fn pjdfstest_fsx_and_the_data_checker_pass() {
 }
 
 #[test]
-fn soak_pjdfstest_fsx_and_the_data_checker_pass_with_replicas() {
+fn pjdfstest_fsx_and_the_data_checker_pass_with_replicas() {
     case(&[LOOP_MOUNT, BTRFS].concat(), |case| check_semantics(case, 3));
 }
 
@@ -82,7 +82,7 @@ fn a_full_disk_allows_deletions_snapshot_mounts_and_restarts() {
 }
 
 #[test]
-fn soak_a_full_disk_allows_the_same_with_replicas() {
+fn a_full_disk_allows_the_same_with_replicas() {
     case(&[LOOP_MOUNT, BTRFS].concat(), |case| use_full_disk(case, 3));
 }
 
@@ -169,13 +169,33 @@ fn synced_data_survives_power_losses() {
 }
 
 #[test]
+fn synced_data_survives_a_power_loss_of_one_disk() {
+    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &MACHINES[1..], 1, tellers::rounds));
+}
+
+#[test]
+fn renamed_files_survive_a_power_loss() {
+    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &MACHINES, 1, movers::rounds));
+}
+
+#[test]
 fn soak_renamed_files_survive_power_losses() {
     case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &MACHINES, count(), movers::rounds));
 }
 
 #[test]
+fn synced_data_survives_a_power_loss_of_nodes() {
+    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &CLUSTERS, 1, tellers::rounds));
+}
+
+#[test]
 fn soak_synced_data_survives_power_losses_of_nodes() {
     case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &CLUSTERS, count(), tellers::rounds));
+}
+
+#[test]
+fn files_renamed_between_nodes_survive_a_power_loss() {
+    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &CLUSTERS, 1, movers::rounds));
 }
 
 #[test]
