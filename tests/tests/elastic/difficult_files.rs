@@ -3,7 +3,7 @@
 use crate::pool::{Pool, make_files, moved};
 use anyhow::{anyhow, ensure};
 use brickfs_tests::at::At as _;
-use brickfs_tests::case::case;
+use brickfs_tests::case::{Case, case};
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, MOUNT, is_soak};
 use brickfs_tests::run::shell;
@@ -120,31 +120,38 @@ fn a_removal_finds_the_file_system_that_can_store_a_file() {
     });
 }
 
+fn move_deep_path(case: &Case, depth: usize) -> anyhow::Result<()> {
+    let mut pool = Pool::start(case, 2, 1, 1)?;
+    let (mount, name) = (pool.mount("m")?, "d".repeat(255));
+    let descend = |before: &dyn Fn(&OwnedFd) -> rustix::io::Result<()>| {
+        (0..depth).try_fold(rustix::fs::open(mount.path(), OFlags::PATH, Mode::empty())?, |dir, _| {
+            before(&dir).and_then(|()| rustix::fs::openat(&dir, &name, OFlags::PATH, Mode::empty()))
+        })
+    };
+    // With an inherited ACL of 4 KiB, the copies of 1,100 directories fit neither a message nor the log.
+    let users = (1..=500).map(|user| (2u16, user));
+    let entries = [(1, u32::MAX)].into_iter().chain(users).chain([4, 0x10, 0x20].map(|tag| (tag, u32::MAX)));
+    let entries = entries.flat_map(|(tag, id)| [&tag.to_le_bytes()[..], &[7, 0], &id.to_le_bytes()].concat());
+    let acl: Vec<u8> = 2u32.to_le_bytes().into_iter().chain(entries).collect();
+    rustix::fs::setxattr(mount.path(), "system.posix_acl_default", &acl, XattrFlags::empty())?;
+    rustix::fs::symlinkat("target", descend(&|dir| rustix::fs::mkdirat(dir, &name, Mode::RWXU))?, "link")?;
+    pool.add_set()?;
+    // Not `drain_and_commit`, which walks the brick by paths.
+    pool.remove(0, "start")?;
+    pool.wait_for_end("completed")?;
+    pool.remove(0, "commit")?;
+    ensure!(rustix::fs::readlinkat(descend(&|_| Ok(()))?, "link", Vec::new())?.as_bytes() == b"target");
+    Ok(())
+}
+
+#[test]
+fn a_path_longer_than_path_max_moves() {
+    case(MOUNT, |case| move_deep_path(case, 300));
+}
+
 #[test]
 fn soak_a_path_far_longer_than_path_max_moves() {
-    case(MOUNT, |case| {
-        let mut pool = Pool::start(case, 2, 1, 1)?;
-        let (mount, name, depth) = (pool.mount("m")?, "d".repeat(255), 1100);
-        let descend = |before: &dyn Fn(&OwnedFd) -> rustix::io::Result<()>| {
-            (0..depth).try_fold(rustix::fs::open(mount.path(), OFlags::PATH, Mode::empty())?, |dir, _| {
-                before(&dir).and_then(|()| rustix::fs::openat(&dir, &name, OFlags::PATH, Mode::empty()))
-            })
-        };
-        // With an inherited ACL of 4 KiB, the copies of these directories fit neither a message nor the log.
-        let users = (1..=500).map(|user| (2u16, user));
-        let entries = [(1, u32::MAX)].into_iter().chain(users).chain([4, 0x10, 0x20].map(|tag| (tag, u32::MAX)));
-        let entries = entries.flat_map(|(tag, id)| [&tag.to_le_bytes()[..], &[7, 0], &id.to_le_bytes()].concat());
-        let acl: Vec<u8> = 2u32.to_le_bytes().into_iter().chain(entries).collect();
-        rustix::fs::setxattr(mount.path(), "system.posix_acl_default", &acl, XattrFlags::empty())?;
-        rustix::fs::symlinkat("target", descend(&|dir| rustix::fs::mkdirat(dir, &name, Mode::RWXU))?, "link")?;
-        pool.add_set()?;
-        // Not `drain_and_commit`, which walks the brick by paths.
-        pool.remove(0, "start")?;
-        pool.wait_for_end("completed")?;
-        pool.remove(0, "commit")?;
-        ensure!(rustix::fs::readlinkat(descend(&|_| Ok(()))?, "link", Vec::new())?.as_bytes() == b"target");
-        Ok(())
-    });
+    case(MOUNT, |case| move_deep_path(case, 1100));
 }
 
 #[test]

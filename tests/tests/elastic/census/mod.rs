@@ -33,6 +33,11 @@ fn count_heads(pool: &Pool, residents: &Residents, others: &Files) -> anyhow::Re
 
 fn census(case: &Case, stripe: usize, replica: usize) -> anyhow::Result<()> {
     let (count, rounds) = if is_soak() { (20_000, 4) } else { (2500, 1) };
+    census_of(case, (stripe, replica), count, rounds)
+}
+
+/// Moving a third of the `count` residents at the `lazy` throttle must take longer than a node's crash and recovery.
+fn census_of(case: &Case, (stripe, replica): (usize, usize), count: usize, rounds: usize) -> anyhow::Result<()> {
     // In a striped volume the large residents and the rewritten files cross several blocks.
     let (mut pool, large_bytes) =
         (Pool::start_striped(case, 3, 2, (stripe, replica))?, if stripe > 1 { 300_000 } else { 0 });
@@ -70,6 +75,11 @@ fn soak_no_file_is_missing_doubled_or_wrong_on_a_distributed_replicate_volume() 
 #[test]
 fn no_file_is_missing_doubled_or_wrong_on_a_distribute_volume() {
     case(MOUNT, |case| census(case, 1, 1));
+}
+
+#[test]
+fn no_file_is_missing_doubled_or_wrong_on_a_small_distributed_striped_replicate_volume() {
+    case(MOUNT, |case| census_of(case, (2, 2), 1200, 1));
 }
 
 #[test]
