@@ -36,20 +36,21 @@ fn must_hold(expected: &Tree, mount: Mount) -> anyhow::Result<()> {
     expected.must_equal(&Tree::of(mount.path(), Detail::Contents)?).and(mount.unmount())
 }
 
-fn snapshot_pgbench(kind: Kind) {
+/// Takes a snapshot once pgbench has committed `transactions` on tables of this scale factor.
+fn snapshot_pgbench(kind: Kind, scale: u32, transactions: u64) {
     case(&[&DISKS[..], &[Need::Postgres]].concat(), |case| {
         let pool = pool_on(case, kind, 2, (2, 1))?;
         let mount = pool.mount_with("mount", &[])?;
         let mut postgres = Postgres::init(&mount.path().join("data"), &pool.dir.join("pg"))?;
         postgres.start()?;
-        postgres.run("pgbench", &["-i", "-q", "-s", "2", "postgres"])?.ok()?;
+        postgres.run("pgbench", &["-i", "-q", "-s", &scale.to_string(), "postgres"])?.ok()?;
         let done = |postgres: &Postgres| {
             Ok::<u64, anyhow::Error>(postgres.value("SELECT count(*) FROM pgbench_history")?.parse()?)
         };
         let (before, after) = std::thread::scope(|scope| {
             let bench = scope.spawn(|| postgres.run("pgbench", &["-c", "4", "-T", "600", "postgres"]));
             let take = || {
-                eventually("pgbench is running", PATIENCE, || done(&postgres).is_ok_and(|count| count > 300))?;
+                eventually("pgbench is running", PATIENCE, || done(&postgres).is_ok_and(|count| count > transactions))?;
                 let (before, begun) = (done(&postgres)?, Instant::now());
                 pool.snapshot("create", &["busy"])?.ok()?;
                 say(&format!("the snapshot took {:?}", begun.elapsed()));
@@ -76,13 +77,18 @@ fn snapshot_pgbench(kind: Kind) {
 }
 
 #[test]
+fn a_small_database_under_pgbench_is_snapshotted_on_xfs() {
+    snapshot_pgbench(Kind::Xfs, 1, 50);
+}
+
+#[test]
 fn soak_postgresql_under_pgbench_is_snapshotted_on_xfs() {
-    snapshot_pgbench(Kind::Xfs);
+    snapshot_pgbench(Kind::Xfs, 2, 300);
 }
 
 #[test]
 fn postgresql_under_pgbench_is_snapshotted_on_btrfs() {
-    snapshot_pgbench(Kind::Btrfs);
+    snapshot_pgbench(Kind::Btrfs, 2, 300);
 }
 
 #[test]
