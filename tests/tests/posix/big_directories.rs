@@ -5,7 +5,7 @@
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::bricks;
-use brickfs_tests::case::{case, say};
+use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::needs::{MOUNT, is_soak};
 use rustix::fs::{CWD, Mode, OFlags, RawDir, SeekFrom};
@@ -20,10 +20,6 @@ use std::time::Instant;
 const MAKERS: usize = 4;
 /// So many listings are made while other names come and go.
 const BUSY_LISTINGS: usize = 5;
-
-fn entries() -> usize {
-    if is_soak() { 100_000 } else { 10_000 }
-}
 
 fn open_directory(path: &Path) -> anyhow::Result<OwnedFd> {
     rustix::fs::openat(CWD, path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).at(path)
@@ -66,10 +62,10 @@ fn check_names(names: Vec<Vec<u8>>, wanted: &[u8], count: usize) -> anyhow::Resu
     Ok(())
 }
 
-fn fill(directory: &Path) -> anyhow::Result<()> {
+fn fill(directory: &Path, entries: usize) -> anyhow::Result<()> {
     fs::create_dir(directory).at(directory)?;
     let make = |maker: usize| -> anyhow::Result<()> {
-        for number in (maker..entries()).step_by(MAKERS) {
+        for number in (maker..entries).step_by(MAKERS) {
             let path = directory.join(format!("stays-{number}"));
             File::create_new(&path).at(&path)?;
         }
@@ -81,30 +77,37 @@ fn fill(directory: &Path) -> anyhow::Result<()> {
     })
 }
 
+fn list_exactly(case: &Case, entries: usize) -> anyhow::Result<()> {
+    let mut cluster = Cluster::in_memory(case)?;
+    let directory = cluster.mount().join("big");
+    let started = Instant::now();
+    fill(&directory, entries)?;
+    say(&format!("{}: {entries} files made in {:?}", case.name(), started.elapsed()));
+    let mut names = Vec::new();
+    list(&open_directory(&directory)?, 0, &mut names, |_| Ok(true))?;
+    check_names(names, b"stays-", entries)?;
+    across_restarts(&mut cluster, &directory, entries)?;
+    across_mounts(&cluster, entries)?;
+    while_others_come_and_go(&directory, entries)?;
+    let started = Instant::now();
+    fs::remove_dir_all(&directory).at(&directory)?;
+    say(&format!("{}: all removed in {:?}", case.name(), started.elapsed()));
+    bricks::emptied(cluster.bricks())
+}
+
+#[test]
+fn a_directory_of_thousands_of_names_is_listed_exactly() {
+    case(MOUNT, |case| list_exactly(case, 3_000));
+}
+
 #[test]
 fn soak_a_directory_of_a_hundred_thousand_names_is_listed_exactly() {
-    case(MOUNT, |case| {
-        let (mut cluster, entries) = (Cluster::in_memory(case)?, entries());
-        let directory = cluster.mount().join("big");
-        let started = Instant::now();
-        fill(&directory)?;
-        say(&format!("{}: {entries} files made in {:?}", case.name(), started.elapsed()));
-        let mut names = Vec::new();
-        list(&open_directory(&directory)?, 0, &mut names, |_| Ok(true))?;
-        check_names(names, b"stays-", entries)?;
-        across_restarts(&mut cluster, &directory)?;
-        across_mounts(&cluster)?;
-        while_others_come_and_go(&directory)?;
-        let started = Instant::now();
-        fs::remove_dir_all(&directory).at(&directory)?;
-        say(&format!("{}: all removed in {:?}", case.name(), started.elapsed()));
-        bricks::emptied(cluster.bricks())
-    });
+    case(MOUNT, |case| list_exactly(case, if is_soak() { 100_000 } else { 10_000 }));
 }
 
 /// `brickd` is killed and started again in the middle of a listing, three times.
-fn across_restarts(cluster: &mut Cluster, directory: &Path) -> anyhow::Result<()> {
-    let (mut names, entries) = (Vec::new(), entries());
+fn across_restarts(cluster: &mut Cluster, directory: &Path, entries: usize) -> anyhow::Result<()> {
+    let mut names = Vec::new();
     let opened = open_directory(directory)?;
     list(&opened, 0, &mut names, |count| {
         if count.is_multiple_of(entries / 4) && count < entries {
@@ -117,8 +120,8 @@ fn across_restarts(cluster: &mut Cluster, directory: &Path) -> anyhow::Result<()
 }
 
 /// Each mount lists a part and another goes on from its cookie.
-fn across_mounts(cluster: &Cluster) -> anyhow::Result<()> {
-    let (mut names, mut cookie, entries) = (Vec::new(), 0, entries());
+fn across_mounts(cluster: &Cluster, entries: usize) -> anyhow::Result<()> {
+    let (mut names, mut cookie) = (Vec::new(), 0);
     for number in 1..=4 {
         let mount = cluster.second_mount(&format!("part{number}"), &[])?;
         let directory = open_directory(&mount.path().join("big"))?;
@@ -130,7 +133,7 @@ fn across_mounts(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 /// Names that stay are listed exactly once while others are made, renamed and removed.
-fn while_others_come_and_go(directory: &Path) -> anyhow::Result<()> {
+fn while_others_come_and_go(directory: &Path, entries: usize) -> anyhow::Result<()> {
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let busy = scope.spawn(|| -> anyhow::Result<()> {
@@ -150,7 +153,7 @@ fn while_others_come_and_go(directory: &Path) -> anyhow::Result<()> {
         let listed = (0..BUSY_LISTINGS).try_for_each(|_| {
             let mut names = Vec::new();
             list(&open_directory(directory)?, 0, &mut names, |_| Ok(true))?;
-            check_names(names, b"stays-", entries())
+            check_names(names, b"stays-", entries)
         });
         is_over.store(true, Ordering::Relaxed);
         busy.join().map_err(|_| anyhow::anyhow!("a maker panicked"))??;
