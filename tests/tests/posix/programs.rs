@@ -69,10 +69,10 @@ impl Shared {
 
     /// Starts transactions that reach the database file and kills their process before they commit: whoever is next,
     /// on either mount, has to find the journal and undo them.
-    fn die(&self, mount: usize, mut rng: StdRng, progress: &Progress) -> anyhow::Result<()> {
+    fn die(&self, mount: usize, rows: u64, mut rng: StdRng, progress: &Progress) -> anyhow::Result<()> {
         for round in 0.. {
             // sqlite's locks are not fair: who did not get one beside the writers gets it after them.
-            let are_writers_done = progress.done() >= sqlite_rows() * SQLITE_WRITERS as u64;
+            let are_writers_done = progress.done() >= rows * SQLITE_WRITERS as u64;
             if progress.is_over() || (are_writers_done && round >= DEATHS_MIN) {
                 say(&format!("{round} processes died in a transaction on mount {mount}"));
                 break;
@@ -104,7 +104,7 @@ impl Shared {
 }
 
 /// Runs the writers on two mounts, with `brickd` killed so often, and processes that die in a transaction if asked for.
-fn sqlite_on_two_mounts(case: &Case, kills: u64, with_deaths: bool) -> anyhow::Result<()> {
+fn sqlite_on_two_mounts(case: &Case, rows: u64, kills: u64, with_deaths: bool) -> anyhow::Result<()> {
     let mut cluster = Cluster::in_memory(case)?;
     let second = cluster.second_mount("second", &[])?;
     let dir = cluster.mount().join("db");
@@ -115,7 +115,6 @@ fn sqlite_on_two_mounts(case: &Case, kills: u64, with_deaths: bool) -> anyhow::R
         CREATE TABLE total(count INTEGER);
         INSERT INTO total VALUES(0);";
     shared.open(0, "first")?.run(tables)?;
-    let rows = sqlite_rows();
     let ours = &shared;
     type Work<'a> = Box<dyn FnOnce(&Progress) -> anyhow::Result<()> + Send + 'a>;
     let mut work: Vec<Work<'_>> = Vec::new();
@@ -124,7 +123,7 @@ fn sqlite_on_two_mounts(case: &Case, kills: u64, with_deaths: bool) -> anyhow::R
     }
     for mount in (0..2).filter(|_| with_deaths) {
         let rng = case.rng(mount as u64);
-        work.push(Box::new(move |progress| ours.die(mount, rng, progress)));
+        work.push(Box::new(move |progress| ours.die(mount, rows, rng, progress)));
     }
     run_under_faults(work, rows * SQLITE_WRITERS as u64, kills, |_| {
         cluster.kill_brickd()?;
@@ -139,12 +138,17 @@ fn sqlite_on_two_mounts(case: &Case, kills: u64, with_deaths: bool) -> anyhow::R
 
 #[test] // PROTOCOL 16, 32
 fn sqlite_keeps_every_transaction_of_processes_on_two_mounts() {
-    case(SQLITE, |case| sqlite_on_two_mounts(case, scaled(3), false));
+    case(SQLITE, |case| sqlite_on_two_mounts(case, sqlite_rows(), scaled(3), false));
+}
+
+#[test]
+fn sqlite_undoes_a_few_transactions_that_died_on_the_other_mount() {
+    case(SQLITE, |case| sqlite_on_two_mounts(case, 8, 0, true));
 }
 
 #[test]
 fn soak_sqlite_undoes_what_died_on_the_other_mount() {
-    case(SQLITE, |case| sqlite_on_two_mounts(case, 0, true));
+    case(SQLITE, |case| sqlite_on_two_mounts(case, sqlite_rows(), 0, true));
 }
 
 #[test]
