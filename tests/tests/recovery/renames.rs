@@ -1,4 +1,4 @@
-//! 100,000 renames (`SOAK=1`; else 6,000), most of them from one brick to another, while `brickd` is killed again and
+//! Between 1,200 and 100,000 renames, most of them from one brick to another, while `brickd` is killed again and
 //! again. No application sees an error; every file ends under exactly one name (N1), a replaced name is never missing
 //! (N2), nothing is lost or left behind (N3), and at no instant do both names of a rename resolve, or neither (N1, seen
 //! from a second mount).
@@ -25,11 +25,6 @@ const KILLS: u64 = 8;
 /// One rename in so many replaces a file, one moves a directory with a file in it.
 const REPLACE_EVERY: usize = 10;
 const MOVE_DIRECTORY_EVERY: usize = 50;
-
-/// Renames of each worker.
-fn renames_each() -> usize {
-    if is_soak() { 25_000 } else { 1_500 }
-}
 
 /// What a watcher may see of one file: its name, and during a rename the next one.
 type Watched = Mutex<(PathBuf, Option<PathBuf>)>;
@@ -110,9 +105,9 @@ impl Worker<'_> {
         Ok(())
     }
 
-    fn work(mut self, progress: &Progress) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
+    fn work(mut self, renames_each: usize, progress: &Progress) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
         *lock(self.watched) = (PathBuf::from("d0"), None);
-        for count in 0..renames_each() {
+        for count in 0..renames_each {
             if count.is_multiple_of(MOVE_DIRECTORY_EVERY) {
                 self.move_directory(count)?;
             } else {
@@ -128,34 +123,42 @@ fn lock(watched: &Watched) -> std::sync::MutexGuard<'_, (PathBuf, Option<PathBuf
     watched.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Each worker does `renames_each` renames.
+fn renames_survive_sigkill(case: &Case, renames_each: usize) -> anyhow::Result<()> {
+    let mut cluster = Cluster::in_memory(case)?;
+    let root = cluster.mount().to_owned();
+    for number in 0..DIRECTORIES {
+        let path = root.join(format!("d{number}"));
+        fs::create_dir(&path).at(&path)?;
+    }
+    let watched: Vec<Watched> = (0..WORKERS).map(|_| Mutex::default()).collect();
+    let exact = cluster.second_mount("exact", &["-o", "strict"])?;
+    let expected = rename_under_kills(case, &mut cluster, exact.path(), &watched, renames_each)?;
+    check_names(&root, &expected)?;
+    cluster.remount()?;
+    check_names(&root, &expected)?;
+    let seen = bricks::settled(cluster.bricks())?;
+    ensure!(seen.file_count() == expected.len(), "{} files, {} names", seen.file_count(), expected.len());
+    // Three of four random names are on another brick than their file: else this tested nothing.
+    let moved = seen.claims.len() * 100 / expected.len();
+    say(&format!("{}: {} names, {moved}% of them away from their file", case.name(), expected.len()));
+    ensure!(moved > 30, "only {moved}% of the names are away from their files");
+    for number in 0..DIRECTORIES {
+        let path = root.join(format!("d{number}"));
+        fs::remove_dir_all(&path).at(&path)?;
+    }
+    exact.unmount()?;
+    bricks::emptied(cluster.bricks())
+}
+
+#[test]
+fn renames_across_bricks_survive_sigkill() {
+    case(MOUNT, |case| renames_survive_sigkill(case, 300));
+}
+
 #[test]
 fn soak_a_hundred_thousand_renames_across_bricks_survive_sigkill() {
-    case(MOUNT, |case| {
-        let mut cluster = Cluster::in_memory(case)?;
-        let root = cluster.mount().to_owned();
-        for number in 0..DIRECTORIES {
-            let path = root.join(format!("d{number}"));
-            fs::create_dir(&path).at(&path)?;
-        }
-        let watched: Vec<Watched> = (0..WORKERS).map(|_| Mutex::default()).collect();
-        let exact = cluster.second_mount("exact", &["-o", "strict"])?;
-        let expected = rename_under_kills(case, &mut cluster, exact.path(), &watched)?;
-        check_names(&root, &expected)?;
-        cluster.remount()?;
-        check_names(&root, &expected)?;
-        let seen = bricks::settled(cluster.bricks())?;
-        ensure!(seen.file_count() == expected.len(), "{} files, {} names", seen.file_count(), expected.len());
-        // Three of four random names are on another brick than their file: else this tested nothing.
-        let moved = seen.claims.len() * 100 / expected.len();
-        say(&format!("{}: {} names, {moved}% of them away from their file", case.name(), expected.len()));
-        ensure!(moved > 30, "only {moved}% of the names are away from their files");
-        for number in 0..DIRECTORIES {
-            let path = root.join(format!("d{number}"));
-            fs::remove_dir_all(&path).at(&path)?;
-        }
-        exact.unmount()?;
-        bricks::emptied(cluster.bricks())
-    });
+    case(MOUNT, |case| renames_survive_sigkill(case, if is_soak() { 25_000 } else { 1_500 }));
 }
 
 /// Gives every file's name and content as the workers know them.
@@ -164,6 +167,7 @@ fn rename_under_kills(
     cluster: &mut Cluster,
     exact: &Path,
     watched: &[Watched],
+    renames_each: usize,
 ) -> anyhow::Result<BTreeMap<PathBuf, Vec<u8>>> {
     let mut workers: Vec<Worker> = Vec::new();
     for (number, watched) in watched.iter().enumerate() {
@@ -175,8 +179,9 @@ fn rename_under_kills(
     let is_done = std::sync::atomic::AtomicBool::new(false);
     let (files, looks) = std::thread::scope(|scope| {
         let watcher = scope.spawn(|| watch(exact, watched, &is_done));
-        let work = workers.into_iter().map(|worker| move |progress: &Progress| worker.work(progress)).collect();
-        let files = run_under_faults(work, (WORKERS * renames_each()) as u64, KILLS, |_| {
+        let work =
+            workers.into_iter().map(|worker| move |progress: &Progress| worker.work(renames_each, progress)).collect();
+        let files = run_under_faults(work, (WORKERS * renames_each) as u64, KILLS, |_| {
             cluster.kill_brickd()?;
             cluster.start_brickd()
         });
