@@ -91,7 +91,7 @@ fn programs_leave_the_same_trees_on_several_sets_of_which_one_restarts() {
 }
 
 #[test]
-fn soak_programs_leave_the_same_trees_on_several_sets_of_which_one_fails_over() {
+fn programs_leave_the_same_trees_on_several_sets_of_which_one_fails_over() {
     case(PROGRAMS, |case| programs_leave_the_same_trees(case, 3, 2));
 }
 

@@ -92,7 +92,7 @@ fn a_node_of_three_with_three_copies_dies_and_comes_back_under_load() {
 }
 
 #[test]
-fn soak_four_copies_go_on_without_who_led_and_five_without_the_next_one_as_well() {
+fn four_copies_go_on_without_who_led_and_five_without_the_next_one_as_well() {
     case(NEEDS, |case| {
         for (replica, deaths) in [(4, 1), (5, 2)] {
             let dir = case.in_memory()?.join(replica.to_string());
