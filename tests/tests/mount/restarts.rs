@@ -7,7 +7,7 @@ use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mapping::Mapping;
 use brickfs_tests::mount::Mount;
-use brickfs_tests::needs::{MOUNT, Need, is_soak};
+use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::process::{Process, sleeping_in, state_of, worker_of};
 use brickfs_tests::run::{program, run, shell};
 use brickfs_tests::site::{self, Site, errno};
@@ -90,7 +90,7 @@ fn bind_mounts_and_working_directories_work_again_and_old_descriptors_fail() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let modes = [("plain", "rw"), ("short", "loose,enable-ino32"), ("gateway", "gateway")];
-        for (name, options) in modes.into_iter().take(if is_soak() { 3 } else { 2 }) {
+        for (name, options) in modes {
             let mount = cluster.second_mount(name, &["-o", options])?;
             check_paths_and_descriptors(&mount, || restart(&mount)).context(options)?;
             mount.unmount()?;
