@@ -47,6 +47,9 @@ pub fn long_case<F: FnOnce(&Case) -> anyhow::Result<()>>(
     if let Some(why) = needs.iter().find_map(Need::what_lacks) {
         panic!("{name} cannot run on this machine: {why} ('make deps' installs missing programs)");
     }
+    if name.starts_with("speed_") {
+        crate::polling::keep_default();
+    }
     let seed =
         std::env::var("BRICKFS_SEED").ok().and_then(|seed| seed.parse().ok()).or(seed).unwrap_or_else(rand::random);
     let case = Case { name, seed, scratches: Arc::default() };

@@ -223,6 +223,10 @@ impl Cluster {
         let brickd = program("brickd")?;
         let mut line = words_before.to_vec();
         line.extend([&brickd, words[0], &state, words[1], &socket, words[2], words[3], words[4], words[5]]);
+        // A playground's server keeps the default that it was first started with.
+        if self.mount.is_none() {
+            line.extend(crate::polling::server_flag(&[]).map(Path::new));
+        }
         let pid = self.launcher.launch(&line, &log)?;
         self.brickd = Some(Process::open(pid)?);
         self.note_pid(pid)?;

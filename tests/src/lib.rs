@@ -33,6 +33,7 @@ pub mod needs;
 pub mod net;
 pub mod nodes;
 pub mod pjdfstest;
+pub mod polling;
 pub mod postgres;
 pub mod power;
 pub mod powered_nodes;

@@ -51,7 +51,7 @@ impl Mount {
         Mount::launch(&[], &[&["--config", &config], args].concat(), source, point)
     }
 
-    /// Starts `brickfs` with exactly these arguments, behind a command such as `nsenter`.
+    /// Starts `brickfs` with these arguments, behind a command such as `nsenter`.
     pub fn launch(before: &[String], args: &[&str], source: Option<&str>, point: &Path) -> anyhow::Result<Mount> {
         fs::create_dir_all(point).at(point)?;
         let log = point.with_extension("brickfs.log");
@@ -61,6 +61,7 @@ impl Mount {
         let child = Command::new(&line[0])
             .args(&line[1..])
             .arg("--foreground")
+            .args(crate::polling::mount_args())
             .args(args)
             .args(source)
             .arg(point)

@@ -382,6 +382,7 @@ impl Nodes {
         let socket = socket.display().to_string();
         let own = ["--state", &state, "--socket", &socket, "--node-name", &name, "--listen", listen];
         line.extend(own.iter().map(|word| (*word).to_owned()));
+        line.extend(crate::polling::server_flag(&node.place.args).map(str::to_owned));
         line.extend(node.place.args.iter().cloned());
         let line: Vec<&Path> = line.iter().map(Path::new).collect();
         let pid = self.launcher.launch(&line, &log)?;

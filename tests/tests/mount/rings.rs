@@ -8,6 +8,7 @@ use brickfs_tests::cluster::{Cluster, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
+use brickfs_tests::polling;
 use brickfs_tests::process::Process;
 use rustix::fs::XattrFlags;
 use rustix::process::Signal;
@@ -108,6 +109,7 @@ fn must_use_rings(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
 
 #[test]
 fn messages_use_the_rings_only_while_their_receiver_polls() {
+    polling::keep_default();
     case(MOUNT, |case| {
         let cluster = cluster_without_leases(case)?;
         let sleeping = cluster.second_mount("sleeping", &["-o", "strict,poll=off"])?;
@@ -146,6 +148,7 @@ fn lent_memory(mount: &Mount) -> anyhow::Result<fs::File> {
 
 #[test] // R6
 fn a_spoiled_ring_ends_its_session_and_each_append_runs_once() {
+    polling::keep_default();
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let mount = cluster.second_mount("spoiled", &["-o", "strict"])?;

@@ -10,6 +10,7 @@ use brickfs_tests::data::{Checker, HandOver, Traits, append_records, check_recor
 use brickfs_tests::load::{Progress, run_under_faults};
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, MOUNT, is_soak};
+use brickfs_tests::polling;
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::time::Instant;
@@ -64,6 +65,7 @@ fn two_strict_mounts_see_what_the_other_has_closed() {
 
 #[test]
 fn two_mounts_see_what_the_other_wrote_under_locks() {
+    polling::keep_default();
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let second = cluster.second_mount("second", &[])?;
@@ -92,6 +94,7 @@ fn bricks_on_ext4() {
 
 #[test]
 fn bricks_on_xfs() {
+    polling::keep_default();
     case(LOOP_MOUNT, |case| on_disk(case, Kind::Xfs));
 }
 

@@ -6,6 +6,7 @@
 use brickfs_tests::case::case;
 use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::needs::{LOOP_MOUNT, is_soak};
+use brickfs_tests::polling;
 use brickfs_tests::power::{MachineKind, lose_power_on_each};
 use brickfs_tests::powered_nodes::PoweredNodes;
 use brickfs_tests::{movers, survivor, tellers};
@@ -37,6 +38,7 @@ fn a_program_that_outlives_all_copies_is_told_of_its_loss() {
 
 #[test]
 fn a_program_that_outlives_the_only_copies_is_told_of_its_loss() {
+    polling::keep_default();
     case(LOOP_MOUNT, |case| survivor::outlive(case, PoweredNodes::with_volume(case, Kind::Xfs)?));
 }
 

@@ -10,6 +10,7 @@ use brickfs_tests::locks::{self, Lock, is_refused};
 use brickfs_tests::loop_fs::{Kind, LoopFs, write_back_pages};
 use brickfs_tests::needs::{LOOP_MOUNT, Need, is_soak};
 use brickfs_tests::nodes::{Nodes, name_of};
+use brickfs_tests::polling;
 use brickfs_tests::scrub::Scrub;
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
@@ -83,11 +84,13 @@ fn rounds(case: &Case, replica: usize, deaths: usize) -> anyhow::Result<()> {
 
 #[test]
 fn a_node_of_three_with_two_copies_dies_and_comes_back_under_load() {
+    polling::keep_default();
     case(NEEDS, |case| rounds(case, 2, if is_soak() { 100 } else { 3 }));
 }
 
 #[test]
 fn a_node_of_three_with_three_copies_dies_and_comes_back_under_load() {
+    polling::keep_default();
     case(NEEDS, |case| rounds(case, 3, if is_soak() { 100 } else { 2 }));
 }
 

@@ -59,9 +59,13 @@ fn position(sections: &[Section], title: &str) -> anyhow::Result<usize> {
     sections.iter().position(|section| section.title == title).with_context(|| format!("no section '{title}'"))
 }
 
-/// Boots new machines, and sets up the cluster from source as the installation page says.
-fn install(case: &Case, spare_nodes: &[&'static str]) -> anyhow::Result<Hosts> {
+/// Boots new machines, and sets up the cluster from source as the installation page says. `polls` keeps the servers'
+/// default of busy-polling.
+fn install(case: &Case, spare_nodes: &[&'static str], polls: bool) -> anyhow::Result<Hosts> {
     let hosts = Hosts::start(&case.in_memory()?, &project_dir(), &[&CLUSTER[..], spare_nodes, &["client1"]].concat())?;
+    for node in CLUSTER.iter().chain(spare_nodes).filter(|_| !polls) {
+        hosts.on(node, r#"mkdir -p /etc/brickfs && echo 'poll = "off"' >/etc/brickfs/brickd.toml"#)?;
+    }
     let mut sections = parse("install.md", &read_page("install.md")?)?;
     sections[0] = sections.remove(position(&sections, SOURCE_SECTION)?);
     let (every_node, cluster) = sections.split_at(position(&sections, FIRST_CLUSTER_SECTION)?);
@@ -97,7 +101,7 @@ fn check_brevity() -> anyhow::Result<()> {
 fn the_installation_page_works() {
     case(NEEDS, |case| {
         check_brevity()?;
-        check_volume(&install(case, &[])?)
+        check_volume(&install(case, &[], true)?)
     });
 }
 
@@ -110,7 +114,7 @@ fn run_operations(part: usize) -> anyhow::Result<()> {
         case(NEEDS, |case| {
             println!("section: {}", section.title);
             let uses_spare = section.steps.iter().any(|step| step.host == SPARE || step.command.contains(SPARE));
-            let hosts = install(case, uses_spare.then_some(SPARE).as_slice())?;
+            let hosts = install(case, uses_spare.then_some(SPARE).as_slice(), false)?;
             run_section(&hosts, section, &[])?;
             check_volume(&hosts).with_context(|| format!("after '{}'", section.title))
         });
