@@ -1,5 +1,6 @@
 //! Runs the commands of the installation and operations pages on real nodes. Each operations section gets a new
-//! cluster, set up by the installation page. `MANUAL_SECTION=text` runs only the sections with that text in the title.
+//! cluster, set up by the installation page, unless it is in `SHARED_CLUSTERS`.
+//! `MANUAL_SECTION=text` runs only the sections with that text in the title.
 
 use super::hosts::{Hosts, NEEDS};
 use super::read_page;
@@ -22,6 +23,18 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMANDS_TO_MOUNT_MAX: usize = 7;
 /// The operations sections are dealt out to this many tests, so that they run in parallel.
 const PARTS: usize = 3;
+/// The sections of each list run on one cluster, in this order. They leave its nodes and bricks in place.
+const SHARED_CLUSTERS: [&[&str]; 2] = [
+    &["Restart a node", "Stop and start the whole cluster", "Upgrade"],
+    &[
+        "Verify and heal the replicas",
+        "Regain a majority",
+        "Back up the configuration",
+        "Manage capacity",
+        "Remove a client",
+        "Delete a volume",
+    ],
+];
 
 /// Whether a command only reports state. The pages tell operators to repeat those until they show the expected output.
 fn is_status(command: &str) -> bool {
@@ -105,19 +118,41 @@ fn the_installation_page_works() {
     });
 }
 
+/// The sections of the operations page, grouped by the cluster that they run on.
+fn operations_by_cluster() -> anyhow::Result<Vec<Vec<Section>>> {
+    let mut sections = parse("operations.md", &read_page("operations.md")?)?;
+    let mut groups = Vec::new();
+    for titles in SHARED_CLUSTERS {
+        let take = |title: &&str| Ok(sections.remove(position(&sections, title)?));
+        groups.push(titles.iter().map(take).collect::<anyhow::Result<_>>()?);
+    }
+    groups.extend(sections.into_iter().map(|section| vec![section]));
+    Ok(groups)
+}
+
+fn run_on_one_cluster(case: &Case, sections: &[Section]) -> anyhow::Result<()> {
+    let mut steps = sections.iter().flat_map(|section| &section.steps);
+    let uses_spare = steps.any(|step| step.host == SPARE || step.command.contains(SPARE));
+    let hosts = install(case, uses_spare.then_some(SPARE).as_slice(), false)?;
+    for section in sections {
+        println!("section: {}", section.title);
+        eventually_ok("the cluster and the volume are healthy", STATUS_TIMEOUT, || {
+            hosts.on("node1", "brickctl cluster status --check && brickctl volume status data --check")
+        })?;
+        run_section(&hosts, section, &[])?;
+        check_volume(&hosts).with_context(|| format!("after '{}'", section.title))?;
+    }
+    Ok(())
+}
+
 fn run_operations(part: usize) -> anyhow::Result<()> {
     let wanted = std::env::var("MANUAL_SECTION").unwrap_or_default();
-    let mut sections = parse("operations.md", &read_page("operations.md")?)?;
-    sections.retain(|section| section.title.contains(&wanted));
-    ensure!(!sections.is_empty(), "no section has '{wanted}' in its title");
-    for section in sections.iter().skip(part).step_by(PARTS) {
-        case(NEEDS, |case| {
-            println!("section: {}", section.title);
-            let uses_spare = section.steps.iter().any(|step| step.host == SPARE || step.command.contains(SPARE));
-            let hosts = install(case, uses_spare.then_some(SPARE).as_slice(), false)?;
-            run_section(&hosts, section, &[])?;
-            check_volume(&hosts).with_context(|| format!("after '{}'", section.title))
-        });
+    let mut groups = operations_by_cluster()?;
+    groups.iter_mut().for_each(|sections| sections.retain(|section| section.title.contains(&wanted)));
+    groups.retain(|sections| !sections.is_empty());
+    ensure!(!groups.is_empty(), "no section has '{wanted}' in its title");
+    for sections in groups.iter().skip(part).step_by(PARTS) {
+        case(NEEDS, |case| run_on_one_cluster(case, sections));
     }
     Ok(())
 }
