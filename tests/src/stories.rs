@@ -2,6 +2,7 @@
 //! there, what was not is as it was or as it was to become, and nothing is neither (N1-N3, PROTOCOL 8 and 35).
 
 use crate::at::At as _;
+use crate::pattern::repeated;
 use anyhow::{Context as _, bail, ensure};
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -86,7 +87,7 @@ impl Story {
         let kind = KINDS[rng.random_range(0..KINDS.len())];
         let mut content = |first: u8| -> Vec<u8> {
             let length = rng.random_range(1..20_000);
-            (0..length).map(|i| (i % 250) as u8 + 1).map(|byte| byte.wrapping_add(first).max(1)).collect()
+            repeated(&Vec::from_iter((1..=250).map(|byte| first.wrapping_add(byte).max(1))), 0, length)
         };
         let contents = [content(0), content(100)];
         Story { kind, name: format!("s{number}"), contents, steps_done: 0 }

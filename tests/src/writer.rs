@@ -2,6 +2,7 @@
 //! names, links, open files without a name. Any error it gets is an error of the file system.
 
 use crate::at::At as _;
+use crate::pattern::repeated;
 use anyhow::{Context as _, ensure};
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -98,7 +99,7 @@ impl Writer {
 
     fn bytes(&mut self) -> Vec<u8> {
         let (len, first) = (self.rng.random_range(1..WRITE_MAX_BYTES), self.rng.random::<u8>());
-        (0..len).map(|i| first.wrapping_add((i % 251) as u8)).collect()
+        repeated(&Vec::from_iter((0..251).map(|byte| first.wrapping_add(byte))), 0, len)
     }
 
     fn create(&mut self) -> anyhow::Result<()> {

@@ -246,7 +246,7 @@ impl Checker {
     fn read(&mut self, through: Through, Span { file, offset, length }: Span) -> anyhow::Result<()> {
         let (mut buffer, start) = self.prepare_buffer(length);
         let place = &mut buffer[start..start + length];
-        place.fill(0xee);
+        place.copy_from_slice(&vec![0xee; length]);
         let count = self.descriptor(through, file).read_at(place, offset as u64)?;
         self.files[file].check_read(offset, length, &place[..count])?;
         self.buffer = buffer;
@@ -257,8 +257,10 @@ impl Checker {
     fn fill_buffer(&mut self, length: usize) -> (Vec<u8>, usize) {
         let (mut buffer, start) = self.prepare_buffer(length);
         let first = self.count as usize * 37;
-        let byte = |at: usize| ((first + at + at / 255) % 255) as u8 + 1;
-        buffer[start..start + length].iter_mut().enumerate().for_each(|(at, place)| *place = byte(at));
+        let values = Vec::from_iter(1..=255_u8).repeat(2);
+        for (number, chunk) in buffer[start..start + length].chunks_mut(255).enumerate() {
+            chunk.copy_from_slice(&values[(first + number) % 255..][..chunk.len()]);
+        }
         (buffer, start)
     }
 

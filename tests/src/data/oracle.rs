@@ -29,23 +29,27 @@ impl Oracle {
 
     /// The file has at least this size.
     pub fn grow(&mut self, size: usize) {
-        self.0.resize(self.0.len().max(size), 0);
+        // Without optimisation, `resize` and `fill` loop over single bytes.
+        self.0.extend_from_slice(&vec![0; size.saturating_sub(self.0.len())]);
     }
 
     /// ftruncate(2)
     pub fn truncate(&mut self, size: usize) {
-        self.0.resize(size, 0);
+        self.grow(size);
+        self.0.truncate(size);
     }
 
     /// A range reads as zeros; the size stays.
     pub fn zero(&mut self, offset: usize, length: usize) {
-        let end = (offset + length).min(self.0.len());
-        self.0[offset.min(end)..end].fill(0);
+        self.write(offset, &vec![0; self.bytes(offset, length).len()]);
     }
 
     /// What a read of `length` bytes has given.
     pub fn check_read(&self, offset: usize, length: usize, found: &[u8]) -> anyhow::Result<()> {
         let wanted = self.bytes(offset, length);
+        if wanted == found {
+            return Ok(());
+        }
         let wrong: Vec<usize> = (0..wanted.len().min(found.len())).filter(|at| wanted[*at] != found[*at]).collect();
         if let (Some(first), Some(last)) = (wrong.first(), wrong.last()) {
             bail!(
@@ -71,7 +75,8 @@ impl Oracle {
         ensure!(data >= from, "SEEK_DATA from {from} goes back to {data}");
         ensure!(found.is_err() || data < self.size(), "SEEK_DATA from {from} says {data} in {} bytes", self.size());
         let skipped = self.bytes(from, data - from);
-        if let Some(at) = skipped.iter().position(|byte| *byte != 0) {
+        if skipped != vec![0; skipped.len()] {
+            let at = skipped.iter().take_while(|byte| **byte == 0).count();
             bail!("SEEK_DATA from {from} says {found:?}, but there is data at {}", from + at);
         }
         Ok(())

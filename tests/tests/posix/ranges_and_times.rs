@@ -11,6 +11,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mapping::Mapping;
 use brickfs_tests::needs::{LOOP_MOUNT, MOUNT, Need};
+use brickfs_tests::pattern::repeated;
 use brickfs_tests::run::shell;
 use rustix::fs::{FallocateFlags, SeekFrom, Timespec, Timestamps, fallocate};
 use rustix::io::Errno;
@@ -113,7 +114,7 @@ fn a_copy_within_a_brick_shares_the_blocks_of_an_xfs_disk() {
         let cluster = Cluster::over(&dir, &bricks)?;
         let mount = cluster.second_mount("mnt", &[])?;
         let (from, to) = (mount.path().join("from"), mount.path().join("to"));
-        let content: Vec<u8> = (0..40 * MIB).map(|n| (n % 251) as u8).collect();
+        let content = repeated(&Vec::from_iter(0..251), 0, 40 << 20);
         fs::write(&from, &content).at(&from)?;
         shell("sync -f \"$1\"", &[&disk.path()])?.ok()?;
         let free = || rustix::fs::statvfs(disk.path()).map(|stat| stat.f_bavail * stat.f_frsize).at(disk.path());

@@ -7,6 +7,7 @@ use brickfs_tests::case::Case;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::nodes::{Nodes, VOLUME, brick_on};
+use brickfs_tests::pattern::repeated;
 use brickfs_tests::run::Ran;
 use brickfs_tests::site::Machine;
 use serde_json::Value;
@@ -124,18 +125,20 @@ pub fn file_of(piece: &Value) -> anyhow::Result<PathBuf> {
 
 /// Bytes that are never zero, and differ from block to block and from seed to seed.
 pub fn pattern(seed: usize, length: usize) -> Vec<u8> {
-    (0..length).map(|at| ((at + at / BLOCK * 7 + seed * 13) % 251) as u8 + 1).collect()
+    let period = Vec::from_iter(1..=251);
+    let block = |at: usize| repeated(&period, at + at / BLOCK * 7 + seed * 13, BLOCK.min(length - at));
+    Vec::from_iter((0..length).step_by(BLOCK).map(block)).concat()
 }
 
 pub fn must_contain(path: &Path, content: &[u8]) -> anyhow::Result<()> {
     let read = fs::read(path).at(path)?;
-    let first = read.iter().zip(content).position(|(read, expected)| read != expected);
     ensure!(
         read == content,
-        "{}: {} bytes for {}, first wrong at {first:?}",
+        "{}: {} bytes for {}, first wrong at {:?}",
         path.display(),
         read.len(),
-        content.len()
+        content.len(),
+        read.iter().zip(content).position(|(read, expected)| read != expected)
     );
     Ok(())
 }
