@@ -70,7 +70,7 @@ fn every_finished_cycle_equals_the_source_whatever_fails() {
         let far = Shape { nodes: 3, kind: Kind::Xfs, sets: 3, replica: 2, stripe: 1 };
         let (mut sites, mut rng) = (Sites::start(case, &near, &far, Duration::from_millis(50))?, case.rng(0));
         let (mut good, mut failed) = (None::<(String, Tree)>, 0);
-        let cycles = if is_soak() { 30 } else { 3 };
+        let cycles = if is_soak() { 30 } else { FAULTS.len() };
         for (number, fault) in FAULTS.into_iter().cycle().take(cycles).enumerate() {
             let live = sites.near.mount(None)?;
             change(live.path(), 60, &mut rng)?;
