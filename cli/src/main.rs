@@ -9,6 +9,7 @@ mod cmd;
 mod command_line;
 mod containers;
 mod csi;
+mod discovery;
 mod doctor;
 mod door;
 mod gluster;

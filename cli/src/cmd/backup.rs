@@ -4,7 +4,7 @@
 use crate::admin::{call, unexpected};
 use crate::args::{Format, Global};
 use crate::output::{confirm, print_json, write_out};
-use crate::{Outcome, UsageError, playground};
+use crate::{Outcome, UsageError, discovery};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::backup::{BackupText, Restored};
@@ -24,7 +24,7 @@ const PASSPHRASE_MAX_BYTES: u64 = 4 << 10;
 pub fn backup(global: &Global, file: &Path, passphrase_file: Option<&Path>) -> anyhow::Result<Outcome> {
     let passphrase = passphrase_file.map(read_passphrase).transpose()?;
     check_target(file)?;
-    let backup = match call(&playground::door_of(global)?, &AdminCall::ClusterBackup { passphrase })? {
+    let backup = match call(&discovery::door_of(global)?, &AdminCall::ClusterBackup { passphrase })? {
         AdminResult::Backup(backup) => backup,
         other => return Err(unexpected(&other)),
     };
@@ -65,7 +65,7 @@ pub fn restore(global: &Global, order: &Order<'_>) -> anyhow::Result<Outcome> {
     )?;
     let (as_node, new_authority) = (order.as_node.map(str::to_owned), order.new_authority);
     let restore = AdminCall::ClusterRestore { text, passphrase, as_node, new_authority };
-    let restored = match call(&playground::door_of(global)?, &restore)? {
+    let restored = match call(&discovery::door_of(global)?, &restore)? {
         AdminResult::Restored(restored) => restored,
         other => return Err(unexpected(&other)),
     };

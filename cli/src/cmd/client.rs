@@ -6,7 +6,7 @@ use crate::args::{ClientCommand, Format, Global};
 use crate::clock::date;
 use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
-use crate::{Outcome, UsageError, playground};
+use crate::{Outcome, UsageError, discovery};
 use anyhow::{Context as _, bail};
 use brickfs_client::away::Away;
 use brickfs_client::security::bundle::Bundle;
@@ -59,9 +59,9 @@ pub fn run(global: &Global, command: &ClientCommand) -> anyhow::Result<Outcome> 
             };
             add_client(global, name, &add, out.as_deref())?;
         }
-        ClientCommand::List => print_clients(global, &list_clients(&playground::door_of(global)?)?)?,
+        ClientCommand::List => print_clients(global, &list_clients(&discovery::door_of(global)?)?)?,
         ClientCommand::Remove { name } => {
-            let door = playground::door_of(global)?;
+            let door = discovery::door_of(global)?;
             confirm(global, &format!("Removing client '{name}' makes all I/O on its mounts fail. Continue?"))?;
             call(&door, &AdminCall::ClientRemove { name: name.clone() })?;
             print_done(global, &format!("Client '{name}' is removed. Its bundle is revoked."))?;
@@ -105,7 +105,7 @@ fn add_client(global: &Global, name: &str, add: &AdminCall, out: Option<&Path>) 
         let text = "the bundle contains a private key and is not printed to a terminal: give --out FILE, or use a pipe";
         return Err(UsageError(text.to_owned()).into());
     }
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     let file = out.map(NewFile::create).transpose()?;
     let bundle = fetch_bundle(&door, add)?;
     let Some(file) = file else { return print_bundle(global, add, &bundle) };

@@ -8,7 +8,7 @@ use crate::cmd::backup::{Order, backup, restore};
 use crate::output::{not_healthy, print_json, table, write_out, write_to_reader};
 use crate::problem_text::describe_problems;
 use crate::raft_table::{describe_changes, describe_no_majority, describe_raft};
-use crate::{Outcome, members, playground};
+use crate::{Outcome, discovery, members};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::report::{ClusterReport, RaftReport};
 use brickfs_common::cluster::state::NodeRole;
@@ -22,7 +22,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 pub fn run(global: &Global, command: &ClusterCommand) -> anyhow::Result<Outcome> {
     match command {
         ClusterCommand::Status { check } => {
-            let door = playground::door_of(global)?;
+            let door = discovery::door_of(global)?;
             let report = match call(&door, &AdminCall::ClusterStatus {})? {
                 AdminResult::Cluster(report) => report,
                 other => return Err(unexpected(&other)),
@@ -35,7 +35,7 @@ pub fn run(global: &Global, command: &ClusterCommand) -> anyhow::Result<Outcome>
             Ok(if *check && !report.healthy { Outcome::Degraded } else { Outcome::Fine })
         }
         ClusterCommand::Raft { watch: false } => {
-            match call(&playground::door_of(global)?, &AdminCall::ClusterRaft {})? {
+            match call(&discovery::door_of(global)?, &AdminCall::ClusterRaft {})? {
                 AdminResult::Raft(report) => print_raft(global, &report).map(|()| Outcome::Fine),
                 other => Err(unexpected(&other)),
             }
@@ -55,14 +55,14 @@ pub fn run(global: &Global, command: &ClusterCommand) -> anyhow::Result<Outcome>
 fn watch_raft(global: &Global) -> anyhow::Result<Outcome> {
     let mut last: Option<RaftReport> = None;
     let mut is_silent = false;
-    let dir = playground::dir_of(global)?;
+    let dir = discovery::dir_of(global)?;
     loop {
         let answer = match &dir {
-            Some(dir) => match members::ask_each(&playground::members(dir)?)? {
+            Some(dir) => match members::ask_each(&discovery::members(dir)?)? {
                 report if report.nodes.iter().any(|node| node.raft.is_some()) => Ok(report),
                 _ => Err(anyhow::anyhow!("no node of the playground answers")),
             },
-            None => members::ask_one(&playground::door_of(global)?),
+            None => members::ask_one(&discovery::door_of(global)?),
         };
         match answer {
             Ok(report) => {

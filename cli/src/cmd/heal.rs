@@ -5,7 +5,7 @@ use crate::args::{Format, Global, HealWhat};
 use crate::door::Door;
 use crate::heal_text::{describe_compare, describe_info, describe_progress};
 use crate::output::{print_json, write_out};
-use crate::{Outcome, UsageError, playground};
+use crate::{Outcome, UsageError, discovery};
 use anyhow::bail;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob};
@@ -23,7 +23,7 @@ pub fn run(global: &Global, name: &str, what: HealWhat, from: Option<String>) ->
     if from.is_some() && what != HealWhat::Full {
         return Err(UsageError("--from applies only to 'full'".to_owned()).into());
     }
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     let action = match what {
         HealWhat::Info => return info(global, &door, name),
         HealWhat::Check => HealAction::Check,

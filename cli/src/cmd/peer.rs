@@ -7,7 +7,7 @@ use crate::clock::{date, now_ms, span};
 use crate::cmd::cluster::role_name;
 use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
-use crate::{Outcome, UsageError, playground};
+use crate::{Outcome, UsageError, discovery};
 use anyhow::Context as _;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, JoinToken, Joined, PeerInfo};
 use brickfs_common::cluster::secret_text::SecretText;
@@ -24,7 +24,7 @@ pub fn run(global: &Global, command: &PeerCommand) -> anyhow::Result<Outcome> {
         PeerCommand::Join { token: Some(token), .. } => SecretText(read_token(token)?),
         _ => SecretText(String::new()),
     };
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     match command {
         PeerCommand::Probe { hosts } => return super::probe::run(global, &door, hosts),
         PeerCommand::Token { valid } => print_token(global, &make_token(&door, Some(*valid))?)?,

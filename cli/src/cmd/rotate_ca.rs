@@ -3,13 +3,13 @@
 use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, RotateCa};
 use crate::output::{print_json, write_out};
-use crate::{Outcome, playground};
+use crate::{Outcome, discovery};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::ca_rotation::{CaReport, Need};
 
 /// Runs a step, and prints what is left to do.
 pub fn run(global: &Global, step: &RotateCa) -> anyhow::Result<Outcome> {
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     let request = match step {
         RotateCa::Start { force } => {
             // The rotation would lock out an administrator whose bundle is from an older release.

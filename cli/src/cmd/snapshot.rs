@@ -6,7 +6,7 @@ use crate::cmd::all_volumes;
 use crate::door::Door;
 use crate::output::{confirm, confirm_on_terminal, print_done, print_json, table, write_out};
 use crate::snapshot_text::{describe_drained, describe_rejoined};
-use crate::{Outcome, clock, playground, progress};
+use crate::{Outcome, clock, discovery, progress};
 use anyhow::{bail, ensure};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::snapshot::report::{SnapshotOrder, SnapshotReport, SnapshotRow};
@@ -15,7 +15,7 @@ use std::io::IsTerminal as _;
 
 /// Runs a subcommand.
 pub fn run(global: &Global, command: &SnapshotCommand) -> anyhow::Result<Outcome> {
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     let ask = |volume: &String, order| send(&door, volume, order);
     let finish = |volume: &String, name: &String, order| {
         let has_ended =

@@ -11,13 +11,13 @@ use crate::cmd::resize;
 use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
 use crate::volume_text::{describe_status, describe_volume};
-use crate::{Outcome, playground};
+use crate::{Outcome, discovery};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, OptionValue, VolumeInfo, VolumeStatus};
 
 /// Runs a command of the group.
 pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> {
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     let ask = |request: AdminCall| call(&door, &request);
     match command {
         &VolumeCommand::Create { ref name, replica, stripe, block_size: block_bytes, force, start, ref bricks } => {

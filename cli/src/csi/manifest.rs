@@ -3,7 +3,7 @@
 use crate::args::{CsiManifest, Format, Global};
 use crate::cmd::client::{fetch_bundle, list_clients};
 use crate::output::{print_json, write_out};
-use crate::{UsageError, playground};
+use crate::{UsageError, discovery};
 use anyhow::{Context as _, bail, ensure};
 use brickfs_common::cluster::admin::{AdminCall, ClientInfo};
 use brickfs_common::volume_spec::shorten;
@@ -47,7 +47,7 @@ fn fill_with_bundles(
         let text = "the manifests contain private keys and are not printed to a terminal: add '| kubectl apply -f -'";
         return Err(UsageError(text.to_owned()).into());
     }
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     let known = list_clients(&door)?;
     let requests = parts.iter().map(|(_, client)| client.request(volume, &known));
     let requests: Vec<AdminCall> = requests.collect::<anyhow::Result<_>>()?;

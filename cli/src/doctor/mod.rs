@@ -16,7 +16,7 @@ use crate::admin::{ask_once, unexpected};
 use crate::args::{DoctorArgs, Format, Global};
 use crate::door::Door;
 use crate::output::{print_json, write_out};
-use crate::{Outcome, playground};
+use crate::{Outcome, discovery};
 use brickfs_client::config_file::SERVER_CONFIG;
 use brickfs_client::security::identity::Identity;
 use brickfs_client::security::installed::CLIENT_CONFIG;
@@ -46,8 +46,8 @@ pub fn run(global: &Global, args: &DoctorArgs) -> anyhow::Result<Outcome> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let mut findings = Findings::default();
     let names_files = args.config.is_some() || args.state.is_some() || args.client_config != Path::new(CLIENT_CONFIG);
-    if global.via_host.is_some() || (!names_files && playground::dir_of(global)?.is_some()) {
-        let door = playground::door_of(global);
+    if global.via_host.is_some() || (!names_files && discovery::dir_of(global)?.is_some()) {
+        let door = discovery::door_of(global);
         runtime.block_on(check_other_node(&mut findings, door));
     } else {
         let local = find_local_node(&mut findings, global, args);
@@ -81,7 +81,7 @@ fn find_local_node(findings: &mut Findings, global: &Global, args: &DoctorArgs) 
     let file = args.config.as_deref().or(Some(Path::new(SERVER_CONFIG)).filter(|path| path.exists()));
     let settings = file.map(|path| config::check_server(findings, path)).unwrap_or_default();
     let value = |key: &str| settings.iter().find(|setting| setting.key == key).and_then(|setting| setting.text().ok());
-    let configured_socket = PathBuf::from(value("socket").unwrap_or_else(|| playground::DEFAULT_SOCKET.to_owned()));
+    let configured_socket = PathBuf::from(value("socket").unwrap_or_else(|| discovery::DEFAULT_SOCKET.to_owned()));
     let socket = global.socket.clone().unwrap_or_else(|| configured_socket.clone());
     let is_configured = socket == configured_socket || args.config.is_some();
     let configured_state = is_configured.then(|| value("state").unwrap_or_else(|| DEFAULT_STATE.to_owned()).into());

@@ -9,9 +9,9 @@
 
 use crate::admin::ask_once;
 use crate::args::Global;
+use crate::discovery;
 use crate::door::Door;
 use crate::ip::{is_own, resolve};
-use crate::playground;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, PeerInfo};
@@ -80,13 +80,13 @@ impl Node {
 impl Pool {
     /// Returns `None` if `brickd` does not answer; the command itself then reports why.
     fn ask(global: &Global) -> Option<Pool> {
-        let door = playground::door_of(global).ok()?;
+        let door = discovery::door_of(global).ok()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().ok()?;
         let ask = |call: AdminCall| runtime.block_on(ask_once(&door, &call, ASK_TIMEOUT)).ok();
         let AdminResult::Peers(peers) = ask(AdminCall::PeerList {})? else { return None };
         let AdminResult::Node(answering) = ask(AdminCall::Node {})? else { return None };
         let is_on_node = matches!(door, Door::Socket(_));
-        let is_chosen = is_on_node && (peers.len() == 1 || playground::dir_of(global).ok()?.is_none());
+        let is_chosen = is_on_node && (peers.len() == 1 || discovery::dir_of(global).ok()?.is_none());
         let nodes = peers.into_iter().map(Node::of).collect();
         Some(Pool { nodes, is_on_node, local: is_chosen.then_some(answering.name) })
     }

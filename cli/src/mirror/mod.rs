@@ -19,7 +19,7 @@ use crate::args::{Format, Global, MirrorCommand, MirrorRun};
 use crate::clock::span;
 use crate::door::Door;
 use crate::output::{print_error, size, write_out};
-use crate::{Outcome, UsageError, interrupts, playground};
+use crate::{Outcome, UsageError, discovery, interrupts};
 use cycle::{Cycle, Refusal};
 use meter::{Counts, Meter};
 use serde::Serialize;
@@ -41,7 +41,7 @@ struct Summary {
 
 /// Runs a subcommand.
 pub fn run(global: &Global, command: &MirrorCommand) -> anyhow::Result<Outcome> {
-    let door = playground::door_of(global)?;
+    let door = discovery::door_of(global)?;
     match command {
         MirrorCommand::Run(options) => {
             let sites = prepare(global, options, door).inspect_err(|error| {

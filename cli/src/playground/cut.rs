@@ -2,7 +2,7 @@
 //! on its port of 127.0.0.1 and connects from an address of its own, so that a packet tells sender and receiver. Only
 //! TCP on the loopback interface between two nodes of this playground is ever matched.
 
-use super::record::{Cut, LISTEN_ADDRESS, Playground, node_name, port_of, source_of};
+use crate::discovery::record::{Cut, LISTEN_ADDRESS, Playground, node_name, port_of, source_of};
 use anyhow::{Context as _, bail};
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Write as _};

@@ -1,13 +1,14 @@
 //! The nodes of a playground one by one: start, kill, pause, cut off, join. The record is saved at each step, so that
 //! `stop` ends whatever runs.
 
-use super::process::{self, Life};
-use super::record::{Cut, LISTEN_ADDRESS, NodePaths, Playground, listen_options, node_name, port_of};
 use super::wait::wait_for;
-use super::{cut, require_record};
+use super::{cut, process};
 use crate::UsageError;
 use crate::args::NODES_MAX;
 use crate::cmd::peer;
+use crate::discovery::liveness::Life;
+use crate::discovery::record::{Cut, LISTEN_ADDRESS, NodePaths, Playground, listen_options, node_name, port_of};
+use crate::discovery::require_record;
 use crate::members::ask_status;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::Joined;
@@ -238,7 +239,7 @@ fn choose_new(record: &Playground, wanted: Option<u16>) -> anyhow::Result<(u16, 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::playground::record::RECORD_VERSION;
+    use crate::discovery::record::RECORD_VERSION;
 
     #[test]
     fn a_new_node_gets_the_next_number_and_port() {

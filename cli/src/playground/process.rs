@@ -1,16 +1,16 @@
 //! The `brickd` processes of a playground: started apart from this one, known by pid and command line,
 //! so that no other process is ever signalled.
 
-use super::NodePaths;
 use super::wait::wait_for;
 use crate::admin::call;
+use crate::discovery::liveness::{Life, is_brickd, look};
+use crate::discovery::record::NodePaths;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::AdminCall;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs::{self, File};
 use std::os::fd::OwnedFd;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -95,43 +95,6 @@ pub fn last_line(log: &Path) -> String {
     text.lines().rev().find(|line| !line.trim().is_empty()).unwrap_or("it logged nothing").trim().to_owned()
 }
 
-/// How the process of a node is.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Life {
-    /// It runs.
-    Running,
-    /// It is stopped by a signal.
-    Paused,
-    /// There is no such process, or it is something else by now.
-    Gone,
-}
-
-/// Looks at the `brickd` of this state directory.
-pub fn look(pid: u32, state: &Path) -> Life {
-    if !is_brickd(pid, state) {
-        return Life::Gone;
-    }
-    let status = fs::read_to_string(format!("/proc/{pid}/status"));
-    if status.is_ok_and(|status| is_stopped(&status)) { Life::Paused } else { Life::Running }
-}
-
-/// `State:\tT (stopped)`; `t` is stopped by a debugger.
-fn is_stopped(status: &str) -> bool {
-    let state = status.lines().find_map(|line| line.strip_prefix("State:"));
-    state.is_some_and(|state| state.trim_start().starts_with(['T', 't']))
-}
-
-/// Whether a process is the `brickd` of this state directory.
-pub fn is_brickd(pid: u32, state: &Path) -> bool {
-    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|cmdline| is_brickd_cmdline(&cmdline, state))
-}
-
-fn is_brickd_cmdline(cmdline: &[u8], state: &Path) -> bool {
-    let mut args = cmdline.split(|b| *b == 0);
-    let is_program = args.next().is_some_and(|program| program.rsplit(|b| *b == b'/').next() == Some(b"brickd"));
-    is_program && args.any(|arg| arg == state.as_os_str().as_bytes())
-}
-
 /// Ends the `brickd` of this state directory and waits for its end. A process that is something else by
 /// now is left alone.
 pub fn end_brickd(pid: u32, state: &Path) -> anyhow::Result<()> {
@@ -201,23 +164,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_brickd_of_the_same_state_is_ours() {
+    fn another_process_is_never_signalled() {
         let state = Path::new("/p/node-1/state");
-        assert!(is_brickd_cmdline(b"/usr/bin/brickd\0--state\0/p/node-1/state\0", state));
-        assert!(!is_brickd_cmdline(b"/usr/bin/brickd\0--state\0/q/node-1/state\0", state));
-        assert!(!is_brickd_cmdline(b"less\0/p/node-1/state\0", state));
-        assert!(!is_brickd_cmdline(b"", state));
-        assert!(!is_brickd(std::process::id(), state));
         end_brickd(std::process::id(), state).unwrap();
         kill_brickd(std::process::id(), state).unwrap();
         assert!(pause_brickd(std::process::id(), state).is_err());
-        assert_eq!(look(0, state), Life::Gone);
-    }
-
-    #[test]
-    fn a_stopped_process_is_told_by_its_state() {
-        assert!(is_stopped("Name:\tbrickd\nState:\tT (stopped)\n"));
-        assert!(is_stopped("State:\tt (tracing stop)\n"));
-        assert!(!is_stopped("Name:\tT\nState:\tS (sleeping)\n") && !is_stopped(""));
     }
 }

@@ -1,10 +1,11 @@
 //! `brickctl playground start`: every check first, then the nodes, the cluster of them, the volume and the mount. If
 //! a step fails, what was made before it is taken down again.
 
-use super::record::{Playground, RECORD_VERSION, node_name, port_of};
-use super::{absolute, cut, mounts, nodes, process, remember, stop, volume};
+use super::{cut, mounts, nodes, process, stop, volume};
 use crate::UsageError;
 use crate::args::{Format, Global, NODES_MAX, PlaygroundStart};
+use crate::discovery::record::{Playground, RECORD_VERSION, node_name, port_of};
+use crate::discovery::{absolute, remember};
 use crate::output::{print_json, write_out};
 use anyhow::{Context as _, bail};
 use brickfs_common::volume_spec::{REPLICA_MAX, VOLUME_BRICKS_MAX, is_volume_name};

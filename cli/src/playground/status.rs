@@ -1,9 +1,10 @@
 //! `brickctl playground status`: each node as its process and its cuts are, the volume and the mount.
 
-use super::process::Life;
-use super::record::{NodePaths, Playground, PlaygroundNode};
-use super::{cut, mounts, require_record};
+use super::{cut, mounts};
 use crate::args::{Format, Global};
+use crate::discovery::liveness::Life;
+use crate::discovery::record::{NodePaths, Playground, PlaygroundNode};
+use crate::discovery::require_record;
 use crate::output::{print_json, write_out};
 use std::path::Path;
 

@@ -1,8 +1,9 @@
 //! Taking a playground down: mount, processes, cuts and files, also after a crash in the midst of anything.
 
-use super::record::{NodePaths, Playground, PlaygroundNode, RECORD_NAME};
-use super::{cut, forget, mounts, process, require_record};
+use super::{cut, mounts, process};
 use crate::args::Global;
+use crate::discovery::record::{NodePaths, Playground, PlaygroundNode, RECORD_NAME};
+use crate::discovery::{forget, require_record};
 use crate::output::print_done;
 use anyhow::{Context as _, bail};
 use std::fs;
@@ -78,7 +79,7 @@ fn remove_if_empty(dir: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::playground::record::{RECORD_VERSION, node_name};
+    use crate::discovery::record::{RECORD_VERSION, node_name};
 
     #[test]
     fn taking_down_leaves_what_others_made() {

@@ -1,9 +1,9 @@
 //! The volume of a playground: which node has which brick, making and mounting it.
 
 use super::mounts;
-use super::record::{NodePaths, node_name};
 use crate::admin::{call, unexpected};
 use crate::args::PlaygroundStart;
+use crate::discovery::record::{NodePaths, node_name};
 use anyhow::bail;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use std::path::Path;

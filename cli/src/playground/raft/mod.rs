@@ -6,10 +6,11 @@ mod leader_killed;
 mod observe;
 mod quiet;
 
-use super::process::Life;
-use super::record::Playground;
-use super::{absolute, cut, remembered, require_record, start, stop};
+use super::{cut, start, stop};
 use crate::args::{Format, Global, PlaygroundStart};
+use crate::discovery::liveness::Life;
+use crate::discovery::record::Playground;
+use crate::discovery::{absolute, remembered, require_record};
 use crate::output::{print_json, write_out};
 use crate::raft_table::describe_raft;
 use anyhow::{Context as _, bail};

@@ -1,10 +1,9 @@
 //! Watching the nodes of a playground: each asked on its own socket, and waits that end when something was seen.
 
-use super::super::members;
-use super::super::record::{NodePaths, Playground};
-use super::super::require_record;
 use super::super::wait::wait_for;
 use crate::cmd::peer;
+use crate::discovery::record::{NodePaths, Playground};
+use crate::discovery::{members, require_record};
 use crate::members::{ask_each, ask_status};
 use crate::raft_table::describe_raft;
 use anyhow::{Context as _, bail};

@@ -1,7 +1,7 @@
 //! `playground.json`: what a playground is made of, so that any later `brickctl` can go on with it and take it down.
 //! It is saved before what it names is made.
 
-use super::process::{self, Life};
+use super::liveness::{self, Life};
 use crate::args::NODES_MAX;
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
@@ -140,7 +140,7 @@ impl Playground {
     }
 
     pub fn life_of(&self, dir: &Path, node: &PlaygroundNode) -> Life {
-        process::look(node.pid, &NodePaths::of(dir, &node.name).state)
+        liveness::look(node.pid, &NodePaths::of(dir, &node.name).state)
     }
 
     /// Whether any of its processes is there, paused or not.
