@@ -2,6 +2,7 @@
 //! change under the same command id, so that it runs once; the others may run twice.
 
 use crate::door::Door;
+use crate::notice;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, RETRY_FOR};
 use brickfs_common::cluster::heal_report::STILL_COMPARING;
@@ -28,7 +29,7 @@ pub fn call(to: impl Into<Door>, call: &AdminCall) -> anyhow::Result<AdminResult
         // brickd holds each such call for a while, which paces this loop.
         match runtime.block_on(send(&door, call)) {
             Err(error) if error.to_string().starts_with(STILL_COMPARING) => {
-                eprintln!("brickctl: {}", error.to_string().split(':').next().unwrap_or(STILL_COMPARING));
+                notice::report(error.to_string().split(':').next().unwrap_or(STILL_COMPARING));
             }
             result => return result,
         }

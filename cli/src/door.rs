@@ -1,5 +1,6 @@
 //! Which `brickd` is asked, and how: over the socket of this machine, or from elsewhere with an administrator's bundle.
 
+use crate::notice;
 use anyhow::{Context as _, bail};
 use brickfs_client::away::{Away, explain};
 use brickfs_client::security::connect::describe;
@@ -57,7 +58,7 @@ impl Door {
         };
         let away = Away::open(&file, Some(addresses_for(&Installed::read(&file)?.bundle, &[typed])))?;
         if let Err(error) = away.follow_ca_rotation().and(away.renew_if_due()) {
-            eprintln!("brickctl: the certificate in {} could not be renewed: {error:#}", file.display());
+            notice::report(&format!("the certificate in {} could not be renewed: {error:#}", file.display()));
         }
         Ok(Door::Host { host: host.to_owned(), away })
     }

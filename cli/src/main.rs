@@ -20,6 +20,7 @@ mod manual;
 mod members;
 mod mirror;
 mod node;
+mod notice;
 mod output;
 mod path_text;
 mod playground;
@@ -60,6 +61,7 @@ pub enum Outcome {
 
 fn main() -> ExitCode {
     brickfs_packaging::write_manual_if_asked::<Args>(8);
+    notice::set_handler(|line| eprintln!("brickctl: {line}"));
     let mut args = match command_line::parse() {
         Ok(args) => args,
         Err(code) => return code,

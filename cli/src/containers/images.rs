@@ -7,6 +7,7 @@ use crate::containers::kernel::mount::Root;
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::{self, Staging, Store};
 use crate::containers::tree::{Progress, Sink, Totals, TreeWriter, copy_tree, count, open_inside, path_of};
+use crate::notice;
 use crate::output::{print_json, size, write_out};
 use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
@@ -133,7 +134,7 @@ impl NewImage<'_> {
             && let Err(reason) = check_fits_file(&totals)
         {
             ensure!(self.format.is_none(), "{reason}; use --format dir");
-            eprintln!("brickctl: note: image '{name}' is stored as a directory, because {reason}");
+            notice::report(&format!("note: image '{name}' is stored as a directory, because {reason}"));
             format = StorageFormat::Dir;
         }
         storage(format).store_image(&tree, &staging.path().join(storage(format).image_name()))?;
@@ -154,10 +155,12 @@ impl NewImage<'_> {
         staging.publish(&store.images().join(name))?;
         format::explain_default(store, self.format);
         if let Some(folder) = tree.strip_prefix(&unpacked).ok().filter(|_| tree != unpacked) {
-            eprintln!("brickctl: note: the folder {folder:?} is the root of image '{name}'");
+            notice::report(&format!("note: the folder {folder:?} is the root of image '{name}'"));
         }
         if !has_init {
-            eprintln!("brickctl: warning: image '{name}' has no /sbin/init; its containers need lxc.init.cmd to start");
+            notice::report(&format!(
+                "warning: image '{name}' has no /sbin/init; its containers need lxc.init.cmd to start"
+            ));
         }
         Ok(info)
     }

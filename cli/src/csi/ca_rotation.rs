@@ -1,6 +1,7 @@
 //! The controller's part in a CA rotation: it confirms that its Secret holds a bundle of the new CA. `rotate-ca finish` waits
 //! for that. The controller keeps no connection on which it could hear of a rotation, so it polls.
 
+use crate::notice;
 use anyhow::Context as _;
 use brickfs_client::away::Away;
 use std::path::Path;
@@ -15,7 +16,7 @@ pub fn follow(bundle: &Path) -> anyhow::Result<()> {
         loop {
             let failure = poll(&mut away, &bundle).err().map(|error| format!("{error:#}"));
             if let Some(failure) = failure.as_ref().filter(|_| failure != logged) {
-                eprintln!("brickctl: {}: {failure}", bundle.display());
+                notice::report(&format!("{}: {failure}", bundle.display()));
             }
             logged = failure;
             std::thread::sleep(POLL_INTERVAL);

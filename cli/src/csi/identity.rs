@@ -2,6 +2,7 @@
 
 use super::operations::Reply;
 use super::volume::VolumeMount;
+use crate::notice;
 use brickfs_csi_proto::registration::{self, RegistrationStatus, registration_server::Registration};
 use brickfs_csi_proto::v1::identity_server::Identity;
 use brickfs_csi_proto::v1::plugin_capabilities::{Capability, Expansion, ExpansionType, Service, ServiceType};
@@ -54,9 +55,11 @@ impl Registration for IdentityService {
 
     async fn notify_registration_status(&self, request: Request<RegistrationStatus>) -> Reply<registration::Empty> {
         match request.into_inner() {
-            RegistrationStatus { plugin_registered: true, .. } => eprintln!("brickctl: registered with the kubelet"),
+            RegistrationStatus { plugin_registered: true, .. } => notice::report("registered with the kubelet"),
             // The kubelet tries again by itself.
-            RegistrationStatus { error, .. } => eprintln!("brickctl: the kubelet has refused the driver: {error:?}"),
+            RegistrationStatus { error, .. } => {
+                notice::report(&format!("the kubelet has refused the driver: {error:?}"))
+            }
         }
         Ok(Response::new(registration::Empty {}))
     }

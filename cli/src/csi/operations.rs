@@ -1,6 +1,7 @@
 //! Runs the calls that may block on the volume. A call goes on after its caller has given up, so a large claim is deleted
 //! in the end. A repetition gets `ABORTED` meanwhile, so an outage costs one thread for each claim or target.
 
+use crate::notice;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -46,7 +47,7 @@ impl Operations {
         let reservation = self.reserve(subject)?;
         let task = tokio::task::spawn_blocking(move || {
             let subject = &reservation.subject;
-            let log = |status: &Status| eprintln!("brickctl: cannot {action} {subject:?}: {}", status.message());
+            let log = |status: &Status| notice::report(&format!("cannot {action} {subject:?}: {}", status.message()));
             let result = work().inspect_err(log);
             drop(reservation);
             result

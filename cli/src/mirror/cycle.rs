@@ -17,6 +17,7 @@ use super::target::{Diverged, HOLDING, Phase, RECORD_XATTR, Record, Target};
 use super::tasks::Position;
 use crate::args::{Global, MirrorRun};
 use crate::clock::now_ms;
+use crate::notice;
 use crate::output::confirm;
 use anyhow::{bail, ensure};
 use brickfs_common::attr::Attr;
@@ -295,7 +296,7 @@ impl<'a> Cycle<'a> {
             self.advance(record, Phase::Diverged)?;
             return Err(needs_verify(&format!("{error:#}")));
         }
-        eprintln!("brickctl: warning: {error:#}; all of the target is compared now");
+        notice::report(&format!("warning: {error:#}; all of the target is compared now"));
         record.old = None;
         self.advance(record, Phase::Starting)
     }

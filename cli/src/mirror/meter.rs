@@ -2,6 +2,7 @@
 
 use super::tasks::lock;
 use crate::interrupts;
+use crate::notice;
 use crate::output::size;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
@@ -66,7 +67,7 @@ impl Meter {
             let line = format!("{examined} names examined, {changes} changes, {sent} sent, {received} verified");
             match &self.bar {
                 Some(bar) => bar.set_message(line),
-                None => eprintln!("brickctl: {line}"),
+                None => notice::report(&line),
             }
         }
         Ok(interrupts::check()?)

@@ -4,6 +4,7 @@ use super::site::Site;
 use crate::Outcome;
 use crate::args::{Format, Global, MirrorEnds};
 use crate::clock::{date, now_ms, span};
+use crate::notice;
 use crate::output::{print_json, table, write_out};
 use anyhow::Context as _;
 use brickfs_common::snapshot::mirror::MirrorName;
@@ -60,7 +61,10 @@ pub fn remember(ends: &MirrorEnds, outcome: Result<&str, &anyhow::Error>) {
         anyhow::Ok(())
     };
     if let Err(error) = store() {
-        eprintln!("brickctl: warning: 'mirror status' will not show this cycle: {}: {error}", ends.state_dir.display());
+        notice::report(&format!(
+            "warning: 'mirror status' will not show this cycle: {}: {error}",
+            ends.state_dir.display()
+        ));
     }
 }
 

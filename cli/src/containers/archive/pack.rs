@@ -2,6 +2,7 @@
 
 use super::{BLOCK_BYTES, XATTR_PREFIX};
 use crate::containers::tree::{Content, Entry, Kind, Meta, Progress, Source, read_tree};
+use crate::notice;
 use anyhow::Context as _;
 use rustix::fs::{FileType, Timespec};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write};
@@ -55,7 +56,9 @@ fn append(builder: &mut Builder<&mut dyn Write>, entry: Entry<'_>, progress: &Pr
             if content.size - stored < SPARSE_HOLE_BYTES_MIN {
                 (stored, content.extents) = (content.size, std::iter::once(0..content.size).collect());
             } else {
-                eprintln!("brickctl: note: {name:?} is stored as a sparse file, which BusyBox's tar cannot unpack");
+                notice::report(&format!(
+                    "note: {name:?} is stored as a sparse file, which BusyBox's tar cannot unpack"
+                ));
                 map = sparse_map(&content, &mut records);
                 records.push(("GNU.sparse.name".to_owned(), name.as_os_str().as_bytes().to_vec()));
                 name = "GNUSparseFile.0/data".into(); // such a tar must not store the map under the file's name

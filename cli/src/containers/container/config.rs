@@ -4,6 +4,7 @@ use super::spec::{Network, Spec};
 use crate::containers::kernel::idmap::{ID_COUNT, IdMap};
 use crate::containers::lxc::{HEADER, Lxc, check_path, owner_of};
 use crate::containers::store::{self, Store};
+use crate::notice;
 use anyhow::{Context as _, bail, ensure};
 use std::fs;
 use std::io::Write as _;
@@ -122,7 +123,7 @@ pub fn install(store: &Store, lxc: &Lxc, name: &str, spec: &Spec) -> anyhow::Res
         Some(old) => match old.split_once(LOCAL_SETTINGS) {
             Some((_, local)) => {
                 if revision_of(&old) == spec.revision {
-                    eprintln!("brickctl: note: rewriting the generated part of {}", path.display());
+                    notice::report(&format!("note: rewriting the generated part of {}", path.display()));
                 }
                 text.push_str(local);
             }

@@ -5,6 +5,7 @@ use super::spec::{BindMount, Network, Spec};
 use crate::args::{Format, Global, StorageFormat};
 use crate::containers::store::record::Phase;
 use crate::containers::store::{self, Store};
+use crate::notice;
 use crate::output::{print_json, table, write_out};
 use serde::Serialize;
 
@@ -93,7 +94,7 @@ pub fn list(global: &Global, store: Option<&Store>) -> anyhow::Result<()> {
     if let Some(store) = store {
         for name in store::names_in(&store.containers())? {
             containers.push(Listed::read(store, &name).unwrap_or_else(|error| {
-                eprintln!("brickctl: warning: {error:#}");
+                notice::report(&format!("warning: {error:#}"));
                 Listed { name, state: "unreadable", ..Listed::default() }
             }));
         }

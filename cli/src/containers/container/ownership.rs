@@ -23,6 +23,7 @@ use crate::containers::store::lock::{self, Access, RETRY_INTERVAL};
 use crate::containers::store::record::{LAYER_PREFIX, Phase, Record, STATE, final_reason, host_name};
 use crate::containers::store::{self, CACHE_LIFETIME, volume};
 use crate::containers::tree::{copy_tree, fingerprint, path_of};
+use crate::notice;
 use anyhow::{Context as _, bail, ensure};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -229,7 +230,7 @@ impl<'a> Owner<'a> {
             if path != self.layer().path
                 && let Err(error) = delete_layer(&path)
             {
-                eprintln!("brickctl: warning: cannot delete the unused layer {}: {error}", path.display());
+                notice::report(&format!("warning: cannot delete the unused layer {}: {error}", path.display()));
             }
         }
         Ok(())

@@ -10,6 +10,7 @@ use crate::containers::kernel::mount::Root;
 use crate::containers::kernel::overlay::{UPPER, WORK};
 use crate::containers::store::Store;
 use crate::containers::tree::Scratch;
+use crate::notice;
 use anyhow::Context as _;
 use std::path::{Path, PathBuf};
 
@@ -114,7 +115,7 @@ pub fn choose(store: &Store, asked: Option<StorageFormat>) -> anyhow::Result<Sto
 /// Tells the user why [`choose`] did not choose files.
 pub fn explain_default(store: &Store, asked: Option<StorageFormat>) {
     if let Some(reason) = obstacle_to_files(store).filter(|_| asked.is_none()) {
-        eprintln!("brickctl: note: using the slower directory format, because {reason}");
+        notice::report(&format!("note: using the slower directory format, because {reason}"));
     }
 }
 

@@ -4,6 +4,7 @@
 
 use super::lock::{self, Access};
 use super::{Store, all_names_in, is_id, new_id};
+use crate::notice;
 use anyhow::Context as _;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -77,7 +78,7 @@ impl Staging {
 
 /// A failed sweep only wastes space.
 fn warn(error: &anyhow::Error) {
-    eprintln!("brickctl: warning: cannot clean up after an interrupted command: {error:#}");
+    notice::report(&format!("warning: cannot clean up after an interrupted command: {error:#}"));
 }
 
 impl Drop for Staging {

@@ -1,6 +1,7 @@
 //! ACLs in the text form of `tar --acls`, and their translation to the kernel's extended attributes.
 
 use super::open_inside;
+use crate::notice;
 use anyhow::{Context as _, bail, ensure};
 use std::collections::HashMap;
 use std::io::Read as _;
@@ -61,7 +62,7 @@ impl Translator {
                 !entries.iter().any(would_gain),
                 "it restricts {name:?}, whom neither the image nor this host knows"
             );
-            eprintln!("brickctl: warning: the ACL entry of {path:?} for the unknown name {name:?} is left out");
+            notice::report(&format!("warning: the ACL entry of {path:?} for the unknown name {name:?} is left out"));
         }
         entries.sort_unstable();
         entries.first().context("it is empty")?;

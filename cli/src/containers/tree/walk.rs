@@ -3,6 +3,7 @@
 
 use super::syncer::Syncer;
 use super::{Content, DEPTH_MAX, Entry, Kind, Meta, Sink, Source, path_of};
+use crate::notice;
 use anyhow::{Context as _, ensure};
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, SeekFrom, Statx, StatxAttributes, StatxFlags, Timespec};
 use rustix::io::Errno;
@@ -84,7 +85,7 @@ pub fn read_tree(root: &Path, sink: Sink<'_>) -> anyhow::Result<()> {
     let mut buffer = vec![0; XATTR_BYTES_MAX];
     walk(root, &mut |node| {
         if node.is_mount_point() {
-            eprintln!("brickctl: warning: {:?} is a mount point; its contents are left out", node.path);
+            notice::report(&format!("warning: {:?} is a mount point; its contents are left out", node.path));
         }
         let inode = (node.stat.stx_dev_major, node.stat.stx_dev_minor, node.stat.stx_ino);
         let mut first_name = None;

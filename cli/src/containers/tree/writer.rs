@@ -5,6 +5,7 @@ use super::cursor::{Cursor, names_of};
 use super::syncer::Syncer;
 use super::text_acl::Translator;
 use super::{Content, Entry, Kind, Meta, Progress, Source, path_of};
+use crate::notice;
 use anyhow::{Context as _, ensure};
 use rustix::fs::{AtFlags, Gid, Mode, OFlags, Timestamps, Uid, XattrFlags};
 use rustix::io::Errno;
@@ -206,7 +207,9 @@ impl TreeWriter {
             rustix::fs::fsync(self.cursor.enter(&[])?).context("cannot flush the copy")?;
         }
         if let Some(key) = self.dropped_xattr {
-            eprintln!("brickctl: warning: extended attributes of other file systems, such as {key:?}, are left out");
+            notice::report(&format!(
+                "warning: extended attributes of other file systems, such as {key:?}, are left out"
+            ));
         }
         Ok(())
     }
