@@ -89,7 +89,7 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
         Group::Doctor(command) => doctor::run(&args.global, command),
         Group::Image(command) => containers::image::run(&args.global, command),
         Group::Container(command) => containers::container::run(&args.global, command),
-        Group::Csi(command) => csi::run(&args.global, command),
+        Group::Csi(command) => cmd::csi::run(&args.global, command),
         Group::Playground(command) => playground::run(&args.global, command),
     }
 }

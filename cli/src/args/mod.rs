@@ -25,7 +25,7 @@ pub use containers::{
     Changes, ContainerArgs, ContainerCommand, DiskArgs, HookArgs, ImageArgs, ImageCommand, Locations, Settings,
     StorageFormat,
 };
-pub use csi::{CsiCommand, CsiManifest};
+pub use csi::{CsiCommand, CsiManifest, CsiPlugin};
 pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
 pub use mirror::{MirrorCommand, MirrorEnds, MirrorRun};

@@ -8,6 +8,7 @@ pub mod bricks;
 mod can_stop;
 pub mod client;
 pub mod cluster;
+pub mod csi;
 mod evict;
 pub mod heal;
 mod jobs;

@@ -1,14 +1,9 @@
-//! `brickctl csi manifest`: fills in the templates of `deploy/kubernetes/`, with a new bundle for each Secret.
+//! Fills in the templates of `deploy/kubernetes/`, with a new bundle for each Secret.
 
-use crate::args::{CsiManifest, Format, Global};
-use crate::cmd::client::{fetch_bundle, list_clients};
-use crate::output::{print_json, write_out};
-use crate::{UsageError, discovery};
 use anyhow::{Context as _, bail, ensure};
-use brickfs_common::cluster::admin::{AdminCall, ClientInfo};
+use brickfs_common::cluster::admin::{AdminCall, BundleText, ClientInfo};
 use brickfs_common::volume_spec::shorten;
 use std::collections::HashMap;
-use std::io::IsTerminal as _;
 
 const NODE_TEMPLATE: &str = include_str!("../../../deploy/kubernetes/node.yaml");
 const CONTROLLER_TEMPLATE: &str = include_str!("../../../deploy/kubernetes/controller.yaml");
@@ -16,51 +11,66 @@ const CONTROLLER_TEMPLATE: &str = include_str!("../../../deploy/kubernetes/contr
 const NAME_MAX_BYTES: usize = 32;
 const SOCKET_PATH_MAX_BYTES: usize = 107;
 
-/// Prints the manifests.
-pub fn print(global: &Global, options: &CsiManifest) -> anyhow::Result<()> {
-    let name = options.name.as_deref().unwrap_or(&options.volume);
-    let values = values_of(name, options).map_err(|error| UsageError(error.to_string()))?;
-    let mut parts = vec![(NODE_TEMPLATE, Client { name: format!("csi-{name}-mount"), manages: false })];
-    if options.provisioner.is_some() {
-        parts.push((CONTROLLER_TEMPLATE, Client { name: format!("csi-{name}-controller"), manages: true }));
-    }
-    let text = if options.no_secrets {
-        let objects = parts.iter().flat_map(|(template, _)| template.split_inclusive("---\n"));
-        fill(&objects.filter(|object| !object.contains("\nkind: Secret\n")).collect::<String>(), &values)?
-    } else {
-        fill_with_bundles(global, &options.volume, &parts, values)?
-    };
-    match global.output {
-        Format::Json => print_json(&serde_json::json!({ "manifest": text })),
-        Format::Text => write_out(&text),
-    }
+/// Describes an installation of the driver.
+pub struct ManifestOptions {
+    /// The volume.
+    pub volume: String,
+    /// The image that 'make image' has built, as the Kubernetes nodes pull it.
+    pub image: String,
+    /// Image of the standard sidecar csi-provisioner; adds the controller and a StorageClass.
+    pub provisioner: Option<String>,
+    /// Image of the standard sidecar csi-resizer.
+    pub resizer: Option<String>,
+    /// Name of this installation, in lower-case letters, digits and dashes. The default is the volume's name.
+    pub name: Option<String>,
+    /// The kubelet's root directory.
+    pub kubelet_dir: String,
 }
 
-/// Fills in each template with a new bundle of its client.
-fn fill_with_bundles(
-    global: &Global,
-    volume: &str,
-    parts: &[(&str, Client)],
-    mut values: HashMap<&str, String>,
-) -> anyhow::Result<String> {
-    if std::io::stdout().is_terminal() {
-        let text = "the manifests contain private keys and are not printed to a terminal: add '| kubectl apply -f -'";
-        return Err(UsageError(text.to_owned()).into());
+/// The Kubernetes objects of one installation.
+pub struct Manifest {
+    volume: String,
+    parts: Vec<(&'static str, Client)>,
+    values: HashMap<&'static str, String>,
+}
+
+impl Manifest {
+    /// Fails only if an option is invalid.
+    pub fn new(options: &ManifestOptions) -> anyhow::Result<Manifest> {
+        let name = options.name.as_deref().unwrap_or(&options.volume);
+        let values = values_of(name, options)?;
+        let mut parts = vec![(NODE_TEMPLATE, Client { name: format!("csi-{name}-mount"), manages: false })];
+        if options.provisioner.is_some() {
+            parts.push((CONTROLLER_TEMPLATE, Client { name: format!("csi-{name}-controller"), manages: true }));
+        }
+        Ok(Manifest { volume: options.volume.clone(), parts, values })
     }
-    let door = discovery::door_of(global)?;
-    let known = list_clients(&door)?;
-    let requests = parts.iter().map(|(_, client)| client.request(volume, &known));
-    let requests: Vec<AdminCall> = requests.collect::<anyhow::Result<_>>()?;
-    let mut text = String::new();
-    for ((template, _), request) in parts.iter().zip(&requests) {
-        values.insert("BUNDLE", fetch_bundle(&door, request)?.bundle.0);
-        text += &fill(template, &values)?;
+
+    /// Returns the YAML of all objects but the Secrets.
+    pub fn without_secrets(self) -> anyhow::Result<String> {
+        let objects = self.parts.iter().flat_map(|(template, _)| template.split_inclusive("---\n"));
+        fill(&objects.filter(|object| !object.contains("\nkind: Secret\n")).collect::<String>(), &self.values)
     }
-    Ok(text)
+
+    /// Fills in each template with a new bundle of its client. `known` lists the cluster's clients.
+    pub fn with_secrets(
+        mut self,
+        known: &[ClientInfo],
+        fetch_bundle: impl Fn(&AdminCall) -> anyhow::Result<BundleText>,
+    ) -> anyhow::Result<String> {
+        let requests = self.parts.iter().map(|(_, client)| client.request(&self.volume, known));
+        let requests: Vec<AdminCall> = requests.collect::<anyhow::Result<_>>()?;
+        let mut text = String::new();
+        for ((template, _), request) in self.parts.iter().zip(&requests) {
+            self.values.insert("BUNDLE", fetch_bundle(request)?.bundle.0);
+            text += &fill(template, &self.values)?;
+        }
+        Ok(text)
+    }
 }
 
 /// Validates the arguments, and returns the values of all placeholders but the bundle.
-fn values_of(name: &str, options: &CsiManifest) -> anyhow::Result<HashMap<&'static str, String>> {
+fn values_of(name: &str, options: &ManifestOptions) -> anyhow::Result<HashMap<&'static str, String>> {
     let is_label = name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-');
     ensure!(
         is_label && (1..=NAME_MAX_BYTES).contains(&name.len()) && name.trim_matches('-') == name,

@@ -1,4 +1,4 @@
-//! `brickctl csi`: the driver that gives Kubernetes volumes through the Container Storage Interface (CSI).
+//! The driver that gives Kubernetes volumes through the Container Storage Interface (CSI).
 //!
 //! A claim is a directory with a quota, and its path is its CSI volume ID. Each Kubernetes node has one mount of the
 //! BrickFS volume, in a pod of its own, and other pods get bind mounts of it. The driver keeps no state and no descriptor
@@ -30,8 +30,8 @@ mod server;
 mod target;
 mod volume;
 
-use crate::Outcome;
-use crate::args::{CsiCommand, Global};
+pub use manifest::{Manifest, ManifestOptions};
+
 use anyhow::Context as _;
 use brickfs_client::security::installed::Installed;
 use brickfs_csi_proto::registration::registration_server::RegistrationServer;
@@ -43,40 +43,47 @@ use identity::IdentityService;
 use node::NodeService;
 use quotas::Quotas;
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use tonic::service::Routes;
 use volume::VolumeMount;
 
 /// Pods wait for a server instead of getting `EIO`, lose no CPU time to polling, and reach no device through a claim.
 const MOUNT_OPTIONS: &str = "timeout=0,poll=off,nodev";
 
-/// Runs a command of the group.
-pub fn run(global: &Global, command: &CsiCommand) -> anyhow::Result<Outcome> {
-    match command {
-        CsiCommand::Manifest(options) => manifest::print(global, options)?,
-        CsiCommand::Controller { plugin, credentials } => {
-            let mount = VolumeMount::new(&plugin.volume, &plugin.mount)?;
-            let identity = IdentityServer::new(IdentityService::new(&plugin.driver, mount.clone()));
-            let controller = ControllerService::new(mount, Quotas::new(&plugin.volume, credentials)?);
-            ca_rotation::follow(credentials)?;
-            server::serve(&plugin.endpoint, Routes::new(identity).add_service(ControllerServer::new(controller)))?;
-        }
-        CsiCommand::Node { plugin, node_id } => {
-            let mount = VolumeMount::new(&plugin.volume, &plugin.mount)?;
-            let identity = IdentityService::new(&plugin.driver, mount.clone());
-            let routes = Routes::new(IdentityServer::new(identity.clone()))
-                .add_service(RegistrationServer::new(identity))
-                .add_service(NodeServer::new(NodeService::new(node_id, mount)));
-            server::serve(&plugin.endpoint, routes)?;
-        }
-        CsiCommand::Mount { volume, mount, credentials } => become_mount(volume, mount, credentials)?,
-    }
-    Ok(Outcome::Fine)
+/// The options that the controller and the node plugin share.
+pub struct Plugin {
+    /// The volume.
+    pub volume: String,
+    /// Where the volume is mounted; calls fail while it is not.
+    pub mount: PathBuf,
+    /// Name of the driver in Kubernetes.
+    pub driver: String,
+    /// Unix socket to listen on.
+    pub endpoint: PathBuf,
+}
+
+/// Serves the controller until SIGTERM or SIGINT. `credentials` is the bundle of a shared client that may manage the volume.
+pub fn serve_controller(plugin: &Plugin, credentials: &Path) -> anyhow::Result<()> {
+    let mount = VolumeMount::new(&plugin.volume, &plugin.mount)?;
+    let identity = IdentityServer::new(IdentityService::new(&plugin.driver, mount.clone()));
+    let controller = ControllerService::new(mount, Quotas::new(&plugin.volume, credentials)?);
+    ca_rotation::follow(credentials)?;
+    server::serve(&plugin.endpoint, Routes::new(identity).add_service(ControllerServer::new(controller)))
+}
+
+/// Serves the plugin of one Kubernetes node until SIGTERM or SIGINT.
+pub fn serve_node(plugin: &Plugin, node_id: &str) -> anyhow::Result<()> {
+    let mount = VolumeMount::new(&plugin.volume, &plugin.mount)?;
+    let identity = IdentityService::new(&plugin.driver, mount.clone());
+    let routes = Routes::new(IdentityServer::new(identity.clone()))
+        .add_service(RegistrationServer::new(identity))
+        .add_service(NodeServer::new(NodeService::new(node_id, mount)));
+    server::serve(&plugin.endpoint, routes)
 }
 
 /// Runs `brickfs` in place of this process. A container that was killed has left its mount behind, and the image has no
 /// shell to remove it with.
-fn become_mount(volume: &str, point: &Path, credentials: &Path) -> anyhow::Result<()> {
+pub fn become_mount(volume: &str, point: &Path, credentials: &Path) -> anyhow::Result<()> {
     let source = format!("{}:/{volume}", Installed::read(credentials)?.bundle.addresses.join(","));
     VolumeMount::new(volume, point)?.detach_if_dead()?;
     std::fs::create_dir_all(point).with_context(|| format!("cannot create {}", point.display()))?;
