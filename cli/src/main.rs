@@ -81,7 +81,7 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
     match &args.group {
         Group::Volume(command) => cmd::volume::run(&args.global, command),
         Group::Snapshot(command) => cmd::snapshot::run(&args.global, command),
-        Group::Mirror(command) => mirror::run(&args.global, command),
+        Group::Mirror(command) => cmd::mirror::run(&args.global, command),
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
         Group::Node(command) => node::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),

@@ -13,6 +13,7 @@ mod evict;
 pub mod heal;
 mod jobs;
 mod locate;
+pub mod mirror;
 pub mod peer;
 mod probe;
 mod quota;

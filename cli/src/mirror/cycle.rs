@@ -10,15 +10,14 @@ use super::attributes;
 use super::files::{Files, unless};
 use super::fill::Fill;
 use super::meter::Meter;
+use super::options::Options;
 use super::place::Placed;
 use super::prune::{Changed, Prune};
 use super::site::Site;
 use super::target::{Diverged, HOLDING, Phase, RECORD_XATTR, Record, Target};
 use super::tasks::Position;
-use crate::args::{Global, MirrorRun};
 use crate::clock::now_ms;
 use crate::notice;
-use crate::output::confirm;
 use anyhow::{bail, ensure};
 use brickfs_common::attr::Attr;
 use brickfs_common::errno::Errno;
@@ -51,7 +50,7 @@ fn lost_and_found(files: &Files) -> anyhow::Result<Option<Attr>> {
 
 /// See the module.
 pub struct Cycle<'a> {
-    options: &'a MirrorRun,
+    options: &'a Options,
     source_site: &'a Site,
     target_site: &'a Site,
     target: Target,
@@ -60,7 +59,7 @@ pub struct Cycle<'a> {
 
 impl<'a> Cycle<'a> {
     /// Checks and locks the target.
-    pub fn open(options: &'a MirrorRun, (source_site, target_site): &'a (Site, Site)) -> anyhow::Result<Cycle<'a>> {
+    pub fn open(options: &'a Options, (source_site, target_site): &'a (Site, Site)) -> anyhow::Result<Cycle<'a>> {
         let (source, files) = (source_site.open(None)?.map(), target_site.open(None)?);
         let map = files.map();
         ensure!(source.id != map.id, Refusal("the target is the source itself: name another volume".to_owned()));
@@ -105,13 +104,9 @@ impl<'a> Cycle<'a> {
     }
 
     /// Gives up an unfinished cycle for one that compares everything. It asks first, because that deletes what others have written.
-    pub fn begin_verify(&self, global: &Global) -> anyhow::Result<()> {
+    pub fn begin_verify(&self, confirm: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
         if !self.target.is_empty()? {
-            let (source, target) = (&self.options.ends.volume, &self.options.ends.target);
-            confirm(
-                global,
-                &format!("This overwrites or deletes all in '{target}' that differs from '{source}'. Continue?"),
-            )?;
+            confirm()?;
         }
         self.source_site.settle()?;
         self.target_site.settle()?;

@@ -3,7 +3,7 @@
 use super::tasks::lock;
 use crate::interrupts;
 use crate::notice;
-use crate::output::size;
+use brickfs_common::size_text::size;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;
 use std::io::IsTerminal as _;

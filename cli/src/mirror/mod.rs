@@ -1,4 +1,4 @@
-//! `brickctl mirror`: keeps a copy of a volume in another one, usually at a second site. `docs/internals/mirror.md` describes the
+//! Keeps a copy of a volume in another one, usually at a second site. `docs/internals/mirror.md` describes the
 //! design, and `cycle` is the place to start reading.
 
 mod attributes;
@@ -8,6 +8,7 @@ mod files;
 mod fill;
 mod listing;
 mod meter;
+mod options;
 mod place;
 mod prune;
 mod site;
@@ -15,13 +16,14 @@ mod status;
 mod target;
 mod tasks;
 
-use crate::args::{Format, Global, MirrorCommand, MirrorRun};
-use crate::clock::span;
+pub use meter::Counts;
+pub use options::{Ends, Options};
+pub use status::{Failure, Status, status};
+
 use crate::door::Door;
-use crate::output::{print_error, size, write_out};
-use crate::{Outcome, UsageError, discovery, interrupts};
+use crate::{UsageError, interrupts};
 use cycle::{Cycle, Refusal};
-use meter::{Counts, Meter};
+use meter::Meter;
 use serde::Serialize;
 use site::Site;
 use std::time::{Duration, Instant};
@@ -32,41 +34,46 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 
 /// A finished cycle.
 #[derive(Serialize)]
-struct Summary {
-    snapshot: String,
+pub struct Summary {
+    /// The name of its snapshot in both volumes.
+    pub snapshot: String,
+    /// What it has done.
     #[serde(flatten)]
-    counts: Counts,
-    seconds: f64,
+    pub counts: Counts,
+    /// How long it took.
+    pub seconds: f64,
 }
 
-/// Runs a subcommand.
-pub fn run(global: &Global, command: &MirrorCommand) -> anyhow::Result<Outcome> {
-    let door = discovery::door_of(global)?;
-    match command {
-        MirrorCommand::Run(options) => {
-            let sites = prepare(global, options, door).inspect_err(|error| {
-                if !error.is::<UsageError>() {
-                    status::remember(&options.ends, Err(error));
-                }
-            })?;
-            run_cycles(global, options, &sites).map(|()| Outcome::Fine)
+/// Receives the questions and results of a running mirror. An error from a method ends the mirror.
+pub trait Operator {
+    /// Approves that a verification overwrites a target that is not empty.
+    fn confirm_overwrite(&self) -> anyhow::Result<()>;
+    /// A cycle has finished.
+    fn finished(&self, summary: &Summary) -> anyhow::Result<()>;
+    /// A cycle has failed, and the next attempt follows after `pause`.
+    fn retrying(&self, error: &anyhow::Error, pause: Duration);
+}
+
+/// Runs one cycle, or repeats cycles until SIGINT or SIGTERM. `door` leads to the source's cluster.
+pub fn run(door: Door, options: &Options, operator: &dyn Operator) -> anyhow::Result<()> {
+    let sites = prepare(operator, options, door).inspect_err(|error| {
+        if !error.is::<UsageError>() {
+            status::remember(&options.ends, Err(error));
         }
-        MirrorCommand::Status { ends, check, max_age } => {
-            status::run(global, ends, &Site::both(door, ends)?, *check, *max_age)
-        }
-    }
+    })?;
+    run_cycles(operator, options, &sites)
 }
 
 /// Runs before signals are caught, so that Ctrl-C ends a question.
-fn prepare(global: &Global, options: &MirrorRun, door: Door) -> anyhow::Result<(Site, Site)> {
+fn prepare(operator: &dyn Operator, options: &Options, door: Door) -> anyhow::Result<(Site, Site)> {
     let sites = Site::both(door, &options.ends)?;
     if options.verify {
-        Cycle::open(options, &sites)?.begin_verify(global)?;
+        Cycle::open(options, &sites)?.begin_verify(|| operator.confirm_overwrite())?;
     }
     Ok(sites)
 }
 
-fn run_cycles(global: &Global, options: &MirrorRun, sites: &(Site, Site)) -> anyhow::Result<()> {
+fn run_cycles(operator: &dyn Operator, options: &Options, sites: &(Site, Site)) -> anyhow::Result<()> {
     let mut retry = RETRY_MIN;
     interrupts::catch()?;
     loop {
@@ -76,17 +83,17 @@ fn run_cycles(global: &Global, options: &MirrorRun, sites: &(Site, Site)) -> any
             anyhow::bail!("interrupted: the next run continues this cycle");
         }
         status::remember(&options.ends, result.as_ref().map(|summary| summary.snapshot.as_str()));
-        let Some(interval) = options.every.map(Duration::from_secs) else { return print(global, options, &result?) };
+        let Some(interval) = options.every.map(Duration::from_secs) else { return operator.finished(&result?) };
         let next = match result {
             Ok(summary) => {
-                print(global, options, &summary)?;
+                operator.finished(&summary)?;
                 retry = RETRY_MIN;
                 started + interval
             }
             Err(error) if error.is::<Refusal>() => return Err(error),
             Err(error) => {
                 let pause = retry.min(interval);
-                print_error(global.output, &format!("{error:#}; the next attempt follows in {}", span(pause)), 1);
+                operator.retrying(&error, pause);
                 retry = RETRY_MAX.min(2 * retry);
                 Instant::now() + pause
             }
@@ -97,22 +104,8 @@ fn run_cycles(global: &Global, options: &MirrorRun, sites: &(Site, Site)) -> any
     }
 }
 
-fn run_cycle(options: &MirrorRun, sites: &(Site, Site)) -> anyhow::Result<Summary> {
+fn run_cycle(options: &Options, sites: &(Site, Site)) -> anyhow::Result<Summary> {
     let (started, meter) = (Instant::now(), Meter::new(options.bwlimit));
     let snapshot = Cycle::open(options, sites)?.run(&meter)?;
     Ok(Summary { snapshot, counts: meter.counts(), seconds: started.elapsed().as_secs_f64() })
-}
-
-fn print(global: &Global, options: &MirrorRun, summary: &Summary) -> anyhow::Result<()> {
-    let Summary { snapshot, counts, seconds } = summary;
-    write_out(&match global.output {
-        Format::Json => format!("{}\n", serde_json::to_string(summary)?),
-        Format::Text => format!(
-            "{}@{snapshot} is complete: {} changes, {} sent, in {}.\n",
-            options.ends.target,
-            counts.changes,
-            size(counts.sent_bytes),
-            span(Duration::from_secs_f64(*seconds))
-        ),
-    })
 }

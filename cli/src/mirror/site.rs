@@ -1,8 +1,8 @@
 //! One end of a mirror: how its volume is reached, and its snapshots.
 
 use super::files::Files;
+use super::options::Ends;
 use crate::admin::{call, unexpected};
-use crate::args::MirrorEnds;
 use crate::door::Door;
 use crate::{UsageError, interrupts};
 use anyhow::{Context as _, bail, ensure};
@@ -62,7 +62,7 @@ fn door_to(typed: &str, volume: &str, bundle: Option<&Path>) -> anyhow::Result<D
 
 impl Site {
     /// The source and the target. `door` leads to the source's cluster.
-    pub fn both(door: Door, ends: &MirrorEnds) -> anyhow::Result<(Site, Site)> {
+    pub fn both(door: Door, ends: &Ends) -> anyhow::Result<(Site, Site)> {
         let parts = ends.target.rsplit_once(":/").filter(|(hosts, name)| !hosts.is_empty() && is_volume_name(name));
         let Some((hosts, volume)) = parts else {
             bail!(UsageError(format!("'{}' is not a target: write it as HOST:/VOLUME", shorten(&ends.target))));

@@ -1,11 +1,10 @@
-//! `mirror status`, and the file in which `mirror run` leaves the outcome of its last cycle on this host.
+//! The status of a mirror, and the file that keeps the outcome of its last cycle on this host.
 
+use super::options::Ends;
 use super::site::Site;
-use crate::Outcome;
-use crate::args::{Format, Global, MirrorEnds};
-use crate::clock::{date, now_ms, span};
+use crate::clock::{now_ms, span};
+use crate::door::Door;
 use crate::notice;
-use crate::output::{print_json, table, write_out};
 use anyhow::Context as _;
 use brickfs_common::snapshot::mirror::MirrorName;
 use serde::{Deserialize, Serialize};
@@ -17,9 +16,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// A failed cycle.
 #[derive(Serialize, Deserialize)]
-struct Failure {
-    at_ms: u64,
-    text: String,
+pub struct Failure {
+    /// Milliseconds since 1970.
+    pub at_ms: u64,
+    /// The error, with its causes.
+    pub text: String,
 }
 
 /// What this host remembers. No cycle depends on it.
@@ -30,11 +31,11 @@ struct LastRun {
     error: Option<Failure>,
 }
 
-fn file_of(ends: &MirrorEnds) -> PathBuf {
+fn file_of(ends: &Ends) -> PathBuf {
     ends.state_dir.join(format!("{}-{:016x}.json", ends.volume, xxh3_64(ends.target.as_bytes())))
 }
 
-fn load(ends: &MirrorEnds) -> anyhow::Result<LastRun> {
+fn load(ends: &Ends) -> anyhow::Result<LastRun> {
     let file = file_of(ends);
     let last = match fs::read(&file) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(LastRun::default()),
@@ -44,7 +45,7 @@ fn load(ends: &MirrorEnds) -> anyhow::Result<LastRun> {
 }
 
 /// Remembers a cycle's snapshot or error.
-pub fn remember(ends: &MirrorEnds, outcome: Result<&str, &anyhow::Error>) {
+pub fn remember(ends: &Ends, outcome: Result<&str, &anyhow::Error>) {
     let last = match outcome {
         Ok(snapshot) => LastRun { snapshot: Some(snapshot.to_owned()), error: None },
         Err(error) => LastRun {
@@ -68,16 +69,21 @@ pub fn remember(ends: &MirrorEnds, outcome: Result<&str, &anyhow::Error>) {
     }
 }
 
+/// The health of a mirror.
 #[derive(Serialize)]
-struct Status {
+pub struct Status {
     /// The last good copy on the target.
-    snapshot: Option<String>,
+    pub snapshot: Option<String>,
     /// The age of the source's state that it has.
-    age_s: Option<u64>,
-    interval_s: Option<u64>,
-    last_error: Option<Failure>,
-    problems: Vec<String>,
-    healthy: bool,
+    pub age_s: Option<u64>,
+    /// The time between cycles, if the mirror repeats.
+    pub interval_s: Option<u64>,
+    /// This host's last cycle, if it failed and no copy is newer.
+    pub last_error: Option<Failure>,
+    /// Other findings, such as an overdue copy.
+    pub problems: Vec<String>,
+    /// Whether there is neither an error nor a problem.
+    pub healthy: bool,
 }
 
 /// The newest usable snapshot on the target. Without the source, any mirror's counts.
@@ -89,7 +95,7 @@ fn last_copy((source, target): &(Site, Site), problems: &mut Vec<String>) -> any
     Ok(rows.into_iter().rfind(|row| row.copies > 0).map(|row| row.name))
 }
 
-fn examine(ends: &MirrorEnds, sites: &(Site, Site), max_age_s: Option<u64>) -> Status {
+fn examine(ends: &Ends, sites: &(Site, Site), max_age_s: Option<u64>) -> Status {
     let mut problems = Vec::new();
     let last = load(ends).map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default();
     let snapshot = last_copy(sites, &mut problems).unwrap_or_else(|error| {
@@ -111,31 +117,7 @@ fn examine(ends: &MirrorEnds, sites: &(Site, Site), max_age_s: Option<u64>) -> S
     Status { healthy: problems.is_empty() && last_error.is_none(), snapshot, age_s, interval_s, last_error, problems }
 }
 
-fn describe(status: &Status) -> String {
-    let seconds = |seconds: Option<u64>| seconds.map(|seconds| span(Duration::from_secs(seconds)));
-    let error = status.last_error.as_ref().map(|error| format!("{}: {}", date(error.at_ms), error.text));
-    let lines = [
-        ("Last good copy:", status.snapshot.clone()),
-        ("Age:", seconds(status.age_s)),
-        ("Interval:", seconds(status.interval_s)),
-        ("Last error:", error),
-    ];
-    let lines = lines.into_iter().chain(status.problems.iter().map(|problem| ("Problem:", Some(problem.clone()))));
-    table(&lines.map(|(label, value)| vec![label.to_owned(), value.unwrap_or("none".to_owned())]).collect::<Vec<_>>())
-}
-
-/// Prints the status.
-pub fn run(
-    global: &Global,
-    ends: &MirrorEnds,
-    sites: &(Site, Site),
-    check: bool,
-    max_age_s: Option<u64>,
-) -> anyhow::Result<Outcome> {
-    let status = examine(ends, sites, max_age_s);
-    match global.output {
-        Format::Json => print_json(&status)?,
-        Format::Text => write_out(&describe(&status))?,
-    }
-    Ok(if check && !status.healthy { Outcome::Degraded } else { Outcome::Fine })
+/// Examines a mirror. `door` leads to the source's cluster. A copy is overdue after `max_age_s`, or by default after two intervals.
+pub fn status(door: Door, ends: &Ends, max_age_s: Option<u64>) -> anyhow::Result<Status> {
+    Ok(examine(ends, &Site::both(door, ends)?, max_age_s))
 }
