@@ -87,8 +87,8 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
         Group::Peer(command) => cmd::peer::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),
         Group::Doctor(command) => doctor::run(&args.global, command),
-        Group::Image(command) => containers::image::run(&args.global, command),
-        Group::Container(command) => containers::container::run(&args.global, command),
+        Group::Image(command) => cmd::image::run(&args.global, command),
+        Group::Container(command) => cmd::container::run(&args.global, command),
         Group::Csi(command) => cmd::csi::run(&args.global, command),
         Group::Playground(command) => playground::run(&args.global, command),
     }

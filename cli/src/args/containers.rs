@@ -1,10 +1,10 @@
-//! `brickctl image` and `brickctl container` as typed.
+//! `brickctl image` and `brickctl container` as typed, and their conversion to the library's options.
 
 use super::Global;
 use crate::UsageError;
+use crate::containers::options;
 use brickfs_common::size_text;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
 impl Global {
@@ -27,14 +27,12 @@ pub struct Locations {
     pub lxcpath: Option<PathBuf>,
 }
 
-/// How an image or a layer is stored. The default applies to records that name no format.
-#[derive(ValueEnum, Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[serde(rename_all = "lowercase")]
+/// How an image or a layer is stored.
+#[derive(ValueEnum, Clone, Copy, Debug)]
 pub enum StorageFormat {
     /// One file on a loop device: EROFS for an image, ext4 for a layer
     File,
     /// A directory tree, which is slower
-    #[default]
     Dir,
 }
 
@@ -237,7 +235,7 @@ pub enum ContainerCommand {
 }
 
 /// Network, mounts and layer of a new container.
-#[derive(Args, Debug, Default)]
+#[derive(Args, Debug)]
 pub struct Settings {
     /// Static address with prefix length, such as 172.16.1.30/24
     #[arg(long, value_name = "A/N")]
@@ -296,7 +294,7 @@ pub struct Changes {
 }
 
 /// Arguments of the process that serves a layer file.
-#[derive(Args, Debug, Clone)]
+#[derive(Args, Debug)]
 pub struct DiskArgs {
     /// The layer file
     pub layer: PathBuf,
@@ -310,7 +308,7 @@ pub struct DiskArgs {
 }
 
 /// Arguments of the hooks and of the processes that they start.
-#[derive(Args, Debug, Clone)]
+#[derive(Args, Debug)]
 pub struct HookArgs {
     /// Which hook; for the supervisor, the PID of LXC's monitor
     pub step: String,
@@ -321,4 +319,61 @@ pub struct HookArgs {
     /// Arguments that LXC appends
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub ignored: Vec<String>,
+}
+
+impl From<StorageFormat> for options::StorageFormat {
+    fn from(format: StorageFormat) -> Self {
+        match format {
+            StorageFormat::File => Self::File,
+            StorageFormat::Dir => Self::Dir,
+        }
+    }
+}
+
+impl From<&Locations> for options::Locations {
+    fn from(args: &Locations) -> Self {
+        Self { store: args.store.clone(), lxcpath: args.lxcpath.clone() }
+    }
+}
+
+impl From<&Settings> for options::Settings {
+    fn from(args: &Settings) -> Self {
+        Self {
+            ip: args.ip.clone(),
+            gateway: args.gateway.clone(),
+            bridge: args.bridge.clone(),
+            veth: args.veth.clone(),
+            mount: args.mount.clone(),
+            size: args.size,
+            format: args.format.map(Into::into),
+            unprivileged: args.unprivileged,
+        }
+    }
+}
+
+impl From<&Changes> for options::Changes {
+    fn from(args: &Changes) -> Self {
+        Self {
+            ip: args.ip.clone(),
+            gateway: args.gateway.clone(),
+            bridge: args.bridge.clone(),
+            veth: args.veth.clone(),
+            no_ip: args.no_ip,
+            no_network: args.no_network,
+            mount: args.mount.clone(),
+            unmount: args.unmount.clone(),
+        }
+    }
+}
+
+impl From<&DiskArgs> for options::DiskOptions {
+    fn from(args: &DiskArgs) -> Self {
+        Self { layer: args.layer.clone(), token: args.token.clone(), min_size: args.min_size, waits: args.waits }
+    }
+}
+
+impl From<&HookArgs> for options::HookOptions {
+    fn from(args: &HookArgs) -> Self {
+        Self { step: args.step.clone(), name: args.name.clone(), id: args.id.clone() }
+    }
 }

@@ -21,10 +21,7 @@ pub use activity::{Evict, Top, Watch};
 pub use adopt::Adopt;
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
-pub use containers::{
-    Changes, ContainerArgs, ContainerCommand, DiskArgs, HookArgs, ImageArgs, ImageCommand, Locations, Settings,
-    StorageFormat,
-};
+pub use containers::{ContainerArgs, ContainerCommand, ImageArgs, ImageCommand};
 pub use csi::{CsiCommand, CsiManifest, CsiPlugin};
 pub use doctor::DoctorArgs;
 pub use heal::HealWhat;

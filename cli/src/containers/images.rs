@@ -1,15 +1,15 @@
 //! Images in the store: opening, adding, converting and deleting them. The files of an image never change.
 
-use crate::args::{Format, Global, StorageFormat};
 use crate::containers::archive;
 use crate::containers::format::{self, storage};
 use crate::containers::kernel::mount::Root;
+use crate::containers::options::StorageFormat;
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::{self, Staging, Store};
 use crate::containers::tree::{Progress, Sink, Totals, TreeWriter, copy_tree, count, open_inside, path_of};
 use crate::notice;
-use crate::output::{print_json, size, write_out};
 use anyhow::{Context as _, ensure};
+use brickfs_common::size_text::size;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::time::Duration;
@@ -236,7 +236,7 @@ pub fn delete(store: &Store, name: &str, users: impl FnOnce() -> anyhow::Result<
     store::delete_member(&directory, &path, &[INFO])
 }
 
-/// An image as `-o json` shows it.
+/// An image in a listing. Its JSON form is stable.
 #[derive(Serialize)]
 pub struct Listed {
     /// Its name.
@@ -253,17 +253,8 @@ pub struct Listed {
 
 impl Listed {
     /// Describes an image of the store.
-    pub fn new(store: &Store, name: &str, info: Option<ImageInfo>, containers: Vec<String>) -> Listed {
+    pub(crate) fn new(store: &Store, name: &str, info: Option<ImageInfo>, containers: Vec<String>) -> Listed {
         let (state, format) = if info.is_some() { ("ready", format_of(store, name).ok()) } else { ("deleting", None) };
         Listed { name: name.to_owned(), state, info, format, containers }
-    }
-}
-
-/// Reports a new image.
-pub fn print_new(global: &Global, image: &NewImage<'_>, info: ImageInfo) -> anyhow::Result<()> {
-    let name = image.name;
-    match global.output {
-        Format::Json => print_json(&Listed::new(image.store, name, Some(info), Vec::new())),
-        Format::Text => write_out(&format!("Image '{name}' is ready: {} files, {}.\n", info.files, size(info.bytes))),
     }
 }

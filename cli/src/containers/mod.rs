@@ -2,8 +2,8 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `image` | the `brickctl image` commands |
-//! | `container` | the `brickctl container` commands, and the processes that guard a running container |
+//! | `image` | the operations on images |
+//! | `container` | the operations on containers, and the processes that guard a running container |
 //! | `images` | the store's catalogue of images |
 //! | `format` | the two storage formats, files and directories, behind one interface |
 //! | `lxc` | LXC's tools and directories on this host |
@@ -11,6 +11,11 @@
 //! | `store` | the directory on the volume, its locks and its staging area |
 //! | `kernel` | mounts, loop devices, ID maps and processes |
 //! | `tree` | copying file trees |
+//! | `options` | what callers pass in |
+//!
+//! Operations that copy data catch SIGINT and SIGTERM in order to clean up, and draw a progress bar if standard error is a
+//! terminal. LXC's hooks and the background processes run the current executable as `container ROLE`. The program must
+//! pass those calls to [`container::background`].
 
 mod archive;
 pub mod container;
@@ -19,5 +24,6 @@ pub mod image;
 mod images;
 mod kernel;
 mod lxc;
+pub mod options;
 mod store;
 mod tree;

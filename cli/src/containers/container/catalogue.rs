@@ -1,9 +1,9 @@
 //! Containers in the store.
 
 use super::spec::Spec;
-use crate::args::StorageFormat;
 use crate::containers::images;
 use crate::containers::kernel::mount::Root;
+use crate::containers::options::StorageFormat;
 use crate::containers::store::record::{Record, STATE};
 use crate::containers::store::{self, Store};
 use anyhow::{Context as _, ensure};

@@ -4,14 +4,14 @@ use super::catalogue::{Container, SPEC};
 use super::ownership::Owner;
 use super::spec::Network;
 use super::{config, create};
-use crate::args::{Changes, StorageFormat};
 use crate::containers::format;
 use crate::containers::lxc::Lxc;
+use crate::containers::options::{Changes, StorageFormat};
 use crate::containers::store::record::Phase;
 use crate::containers::store::{self, CACHE_LIFETIME, Staging, Store};
 use crate::containers::tree::copy_tree;
-use crate::output::size;
 use anyhow::{Context as _, ensure};
+use brickfs_common::size_text::size;
 
 /// Changes the network and the mounts.
 pub fn set(store: &Store, lxc: &Lxc, name: &str, changes: &Changes) -> anyhow::Result<String> {

@@ -1,27 +1,30 @@
-//! How containers are shown, as text and as JSON.
+//! Describes containers and their states.
 
 use super::catalogue::Container;
 use super::spec::{BindMount, Network, Spec};
-use crate::args::{Format, Global, StorageFormat};
+use crate::containers::options::{Locations, StorageFormat};
 use crate::containers::store::record::Phase;
 use crate::containers::store::{self, Store};
 use crate::notice;
-use crate::output::{print_json, table, write_out};
 use serde::Serialize;
 
-/// A container as `-o json` shows it.
+/// A container in a listing. Its JSON form is stable.
 #[derive(Serialize, Default)]
-struct Listed {
-    name: String,
-    state: &'static str,
+pub struct Listed {
+    /// Its name.
+    pub name: String,
+    /// Such as `running` or `stopped`.
+    pub state: &'static str,
     /// What is wrong with the layer of a running container.
-    problem: Option<String>,
+    pub problem: Option<String>,
     /// Where it runs or last ran.
-    host: Option<String>,
+    pub host: Option<String>,
     id: Option<String>,
-    image: Option<String>,
+    /// The name of its image.
+    pub image: Option<String>,
     created_ms: Option<u64>,
-    network: Option<Network>,
+    /// Its network interface, if it has one.
+    pub network: Option<Network>,
     /// With this host's paths.
     mounts: Vec<BindMount>,
     unprivileged: bool,
@@ -72,26 +75,32 @@ impl Listed {
     }
 }
 
-/// Reports a new container.
-pub fn print_new(global: &Global, store: &Store, name: &str) -> anyhow::Result<()> {
-    let spec = Container::open(store, name)?.spec;
-    let network = match &spec.network {
-        None => "no network".to_owned(),
-        Some(Network { ip: Some(ip), bridge, .. }) => format!("address {ip} on {bridge}"),
-        Some(Network { bridge, .. }) => format!("no static address on {bridge}"),
-    };
-    match global.output {
-        Format::Json => print_json(&Listed::read(store, name)?),
-        Format::Text => {
-            write_out(&format!("Container '{name}' is created from image '{}', with {network}.\n", spec.image))
-        }
+/// A container that has just been created.
+pub struct Created {
+    store: Store,
+    name: String,
+    /// The name of its image.
+    pub image: String,
+    /// Its network interface, if it has one.
+    pub network: Option<Network>,
+}
+
+impl Created {
+    pub(super) fn read(store: Store, name: &str) -> anyhow::Result<Created> {
+        let Spec { image, network, .. } = Container::open(&store, name)?.spec;
+        Ok(Created { store, name: name.to_owned(), image, network })
+    }
+
+    /// Reads its current state.
+    pub fn describe(&self) -> anyhow::Result<Listed> {
+        Listed::read(&self.store, &self.name)
     }
 }
 
-/// Prints all containers of the store. One that cannot be read does not hide the others.
-pub fn list(global: &Global, store: Option<&Store>) -> anyhow::Result<()> {
+/// Lists all containers of the store. One that cannot be read does not hide the others.
+pub fn list(locations: &Locations) -> anyhow::Result<Vec<Listed>> {
     let mut containers = Vec::new();
-    if let Some(store) = store {
+    if let Some(store) = &Store::find(locations.store.as_deref())? {
         for name in store::names_in(&store.containers())? {
             containers.push(Listed::read(store, &name).unwrap_or_else(|error| {
                 notice::report(&format!("warning: {error:#}"));
@@ -99,17 +108,5 @@ pub fn list(global: &Global, store: Option<&Store>) -> anyhow::Result<()> {
             }));
         }
     }
-    if global.output == Format::Json {
-        return print_json(&containers);
-    }
-    if containers.is_empty() {
-        return write_out("There are no containers. Make one with 'brickctl container create NAME --image IMAGE'.\n");
-    }
-    let mut rows = vec![["NAME", "STATE", "HOST", "IMAGE", "ADDRESS"].map(str::to_owned).to_vec()];
-    rows[0].extend(containers.iter().any(|listed| listed.problem.is_some()).then(|| "PROBLEM".to_owned()));
-    rows.extend(containers.into_iter().map(|Listed { name, state, host, image, network, problem, .. }| {
-        let cells = [Some(name), Some(state.to_owned()), host, image, network.and_then(|network| network.ip)];
-        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned())).into_iter().chain(problem).collect()
-    }));
-    write_out(&table(&rows))
+    Ok(containers)
 }

@@ -16,9 +16,9 @@
 //! ```
 
 use super::catalogue::Container;
-use crate::args::StorageFormat;
 use crate::containers::format::{Layer, LayerAccess, disk};
 use crate::containers::kernel::overlay::UPPER;
+use crate::containers::options::StorageFormat;
 use crate::containers::store::lock::{self, Access, RETRY_INTERVAL};
 use crate::containers::store::record::{LAYER_PREFIX, Phase, Record, STATE, final_reason, host_name};
 use crate::containers::store::{self, CACHE_LIFETIME, volume};

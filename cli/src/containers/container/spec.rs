@@ -1,8 +1,8 @@
 //! What a container is made of, as `container.json` stores it. Every value is validated when it is typed and again when
 //! it is read, because it ends up in an LXC config on every host.
 
-use crate::args::{Changes, Settings};
 use crate::containers::lxc::check_path;
+use crate::containers::options::{Changes, Settings};
 use crate::containers::store::{self, Store, volume};
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,7 @@ impl Spec {
 
 impl Network {
     /// The network of a new container. A clone passes its origin's, to inherit the bridge and the gateway.
-    pub fn new(settings: &Settings, origin: Option<&Network>) -> anyhow::Result<Option<Network>> {
+    pub(super) fn new(settings: &Settings, origin: Option<&Network>) -> anyhow::Result<Option<Network>> {
         if settings.ip.is_none() && settings.bridge.is_none() && settings.veth.is_none() && origin.is_none() {
             return Ok(None);
         }
@@ -112,7 +112,7 @@ impl Network {
     }
 
     /// The network after `container set`. The MAC address and whatever is not named stay as they are.
-    pub fn changed(old: Option<Network>, changes: &Changes) -> anyhow::Result<Option<Network>> {
+    pub(super) fn changed(old: Option<Network>, changes: &Changes) -> anyhow::Result<Option<Network>> {
         let old = old.filter(|_| !changes.no_network);
         let addressed = old.as_ref().filter(|_| changes.ip.is_none() && !changes.no_ip);
         let settings = Settings {
@@ -128,7 +128,7 @@ impl Network {
     }
 
     /// The address without its prefix length.
-    pub fn address(&self) -> Option<IpAddr> {
+    pub(super) fn address(&self) -> Option<IpAddr> {
         Some(parse_ip(self.ip.as_deref()?).ok()?.0)
     }
 

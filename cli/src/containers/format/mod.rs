@@ -5,9 +5,9 @@ pub mod disk;
 mod erofs;
 mod files;
 
-use crate::args::StorageFormat;
 use crate::containers::kernel::mount::Root;
 use crate::containers::kernel::overlay::{UPPER, WORK};
+use crate::containers::options::StorageFormat;
 use crate::containers::store::Store;
 use crate::containers::tree::Scratch;
 use crate::notice;

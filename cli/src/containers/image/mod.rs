@@ -1,17 +1,17 @@
-//! `brickctl image`: root file systems that are stored once and shared by containers.
+//! The operations on images: root file systems that are stored once and shared by containers.
 
 mod bootstrap;
 mod from_lxc;
 
-use crate::Outcome;
-use crate::args::{Format, Global, ImageArgs, ImageCommand, Locations};
+pub use crate::containers::images::{ImageInfo, Listed};
+
 use crate::containers::archive::{self, compression, pack};
 use crate::containers::container;
-use crate::containers::images::{self, Image, ImageInfo, Listed, NewImage, print_new};
+use crate::containers::images::{self, Image, NewImage};
 use crate::containers::lxc::Lxc;
+use crate::containers::options::{Locations, StorageFormat};
 use crate::containers::store::{self, Staging, Store};
 use crate::containers::tree::{Progress, Scratch, read_tree, total_bytes};
-use crate::output::{confirm_on_terminal, print_done, print_json, size, table, write_out};
 use anyhow::{Context as _, bail, ensure};
 use from_lxc::LxcRoot;
 use std::fs::File;
@@ -19,45 +19,53 @@ use std::io::{IsTerminal as _, Read};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Runs an image command.
-pub fn run(global: &Global, args: &ImageArgs) -> anyhow::Result<Outcome> {
-    global.check_local()?;
-    let typed = args.locations.store.as_deref();
-    match &args.command {
-        ImageCommand::Import { name, source, format } => {
-            store::check_name("image", name)?;
-            crate::interrupts::catch()?;
-            let cannot_import = || format!("cannot import {source:?}");
-            let opened = open_source(&args.locations, source).with_context(cannot_import)?;
-            let image = NewImage { store: &Store::open_or_create(typed)?, name, format: format.format };
-            print_new(global, &image, import(&image, opened, &source.to_string_lossy()).with_context(cannot_import)?)?;
-        }
-        ImageCommand::Bootstrap { name, suite, mirror, format, .. } => {
-            store::check_name("image", name)?;
-            crate::interrupts::catch()?;
-            let image = NewImage { store: &Store::open_or_create(typed)?, name, format: format.format };
-            print_new(global, &image, bootstrap(&image, suite.as_deref(), mirror.as_deref())?)?;
-        }
-        ImageCommand::Convert { name } => {
-            let store = Store::open(typed)?;
-            crate::interrupts::catch()?;
-            let check_unused =
-                || users(&store, name)?.iter().try_for_each(|user| container::require_stopped(&store, user));
-            images::convert(&store, name, check_unused).with_context(|| format!("cannot convert image {name:?}"))?;
-            print_done(global, &format!("Image '{name}' is stored as a file."))?;
-        }
-        ImageCommand::List => list(global, Store::find(typed)?.as_ref())?,
-        ImageCommand::Export { name, file } => export(global, &Store::open_to_read(typed)?, name, file)?,
-        ImageCommand::Rm { name } => {
-            let store = Store::open(typed)?;
-            store::check_name("image", name)?;
-            confirm_on_terminal(global, &format!("Delete image '{name}'?"))?;
-            images::delete(&store, name, || users(&store, name))?;
-            Staging::sweep(&store);
-            print_done(global, &format!("Image '{name}' is deleted."))?;
-        }
-    }
-    Ok(Outcome::Fine)
+/// Copies a directory, an archive or a stopped LXC container into a new image. The source `-` is standard input.
+pub fn import(
+    locations: &Locations,
+    name: &str,
+    source: &Path,
+    format: Option<StorageFormat>,
+) -> anyhow::Result<Listed> {
+    store::check_name("image", name)?;
+    crate::interrupts::catch()?;
+    let cannot_import = || format!("cannot import {source:?}");
+    let opened = open_source(locations, source).with_context(cannot_import)?;
+    let store = &Store::open_or_create(locations.store.as_deref())?;
+    let info = add(&NewImage { store, name, format }, opened, &source.to_string_lossy()).with_context(cannot_import)?;
+    Ok(Listed::new(store, name, Some(info), Vec::new()))
+}
+
+/// Builds an image of the Debian release `suite`, or without one from this host's BusyBox.
+pub fn bootstrap(
+    locations: &Locations,
+    name: &str,
+    suite: Option<&str>,
+    mirror: Option<&str>,
+    format: Option<StorageFormat>,
+) -> anyhow::Result<Listed> {
+    store::check_name("image", name)?;
+    crate::interrupts::catch()?;
+    let store = &Store::open_or_create(locations.store.as_deref())?;
+    let info = build(&NewImage { store, name, format }, suite, mirror)?;
+    Ok(Listed::new(store, name, Some(info), Vec::new()))
+}
+
+/// Stores a directory image as one file. Its containers must be stopped.
+pub fn convert(locations: &Locations, name: &str) -> anyhow::Result<()> {
+    let store = Store::open(locations.store.as_deref())?;
+    crate::interrupts::catch()?;
+    let check_unused = || users(&store, name)?.iter().try_for_each(|user| container::require_stopped(&store, user));
+    images::convert(&store, name, check_unused).with_context(|| format!("cannot convert image {name:?}"))
+}
+
+/// Deletes an image that no container uses. `confirm` can refuse, after the store and the name have been checked.
+pub fn delete(locations: &Locations, name: &str, confirm: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
+    let store = Store::open(locations.store.as_deref())?;
+    store::check_name("image", name)?;
+    confirm()?;
+    images::delete(&store, name, || users(&store, name))?;
+    Staging::sweep(&store);
+    Ok(())
 }
 
 fn users(store: &Store, image: &str) -> anyhow::Result<Vec<String>> {
@@ -100,7 +108,7 @@ fn open_source(locations: &Locations, typed: &Path) -> anyhow::Result<Source> {
     }
 }
 
-fn import(image: &NewImage<'_>, source: Source, origin: &str) -> anyhow::Result<ImageInfo> {
+fn add(image: &NewImage<'_>, source: Source, origin: &str) -> anyhow::Result<ImageInfo> {
     let label = format!("Importing {}", image.name);
     match source {
         Source::Archive(input, length) => {
@@ -134,7 +142,7 @@ fn contains(tree: &Path, inner: &Path) -> bool {
     inner.starts_with(tree) && device(tree) == device(inner)
 }
 
-fn bootstrap(image: &NewImage<'_>, suite: Option<&str>, mirror: Option<&str>) -> anyhow::Result<ImageInfo> {
+fn build(image: &NewImage<'_>, suite: Option<&str>, mirror: Option<&str>) -> anyhow::Result<ImageInfo> {
     images::check_unused(image.store, image.name)?;
     let temporary = Scratch::local()?;
     let root = temporary.path().join("rootfs");
@@ -143,12 +151,13 @@ fn bootstrap(image: &NewImage<'_>, suite: Option<&str>, mirror: Option<&str>) ->
         None => bootstrap::busybox(&root)?,
     }
     let origin = suite.map_or_else(|| "busybox".to_owned(), |suite| format!("debootstrap {suite}"));
-    import(image, Source::Directory(root), &origin)
+    add(image, Source::Directory(root), &origin)
 }
 
-fn list(global: &Global, store: Option<&Store>) -> anyhow::Result<()> {
+/// Lists the images and the containers that use them.
+pub fn list(locations: &Locations) -> anyhow::Result<Vec<Listed>> {
     let mut images = Vec::new();
-    if let Some(store) = store {
+    if let Some(store) = &Store::find(locations.store.as_deref())? {
         let containers = container::images_in_use(store)?;
         for name in store::names_in(&store.images())? {
             let info = images::describe(store, &name)?;
@@ -156,26 +165,12 @@ fn list(global: &Global, store: Option<&Store>) -> anyhow::Result<()> {
             images.push(Listed::new(store, &name, info, containers));
         }
     }
-    if global.output == Format::Json {
-        return print_json(&images);
-    }
-    if images.is_empty() {
-        return write_out(
-            "There are no images. Make one with 'brickctl image bootstrap NAME --busybox' or 'import'.\n",
-        );
-    }
-    let mut rows = vec![["NAME", "SIZE", "CONTAINERS", "CREATED", "SOURCE"].map(str::to_owned).to_vec()];
-    rows.extend(images.into_iter().map(|Listed { name, info, containers, .. }| match info {
-        Some(info) => {
-            let (created, source) = (crate::clock::date(info.created_ms), info.source.escape_debug().to_string());
-            vec![name, size(info.bytes), containers.len().to_string(), created, source]
-        }
-        None => vec![name, "(partly deleted)".to_owned()],
-    }));
-    write_out(&table(&rows))
+    Ok(images)
 }
 
-fn export(global: &Global, store: &Store, name: &str, file: &Path) -> anyhow::Result<()> {
+/// Writes an image to a new tar archive. The file `-` is standard output.
+pub fn export(locations: &Locations, name: &str, file: &Path) -> anyhow::Result<()> {
+    let store = &Store::open_to_read(locations.store.as_deref())?;
     let image = Image::open(store, name)?;
     let root = images::mount(store, name)?;
     crate::interrupts::catch()?;
@@ -195,6 +190,5 @@ fn export(global: &Global, store: &Store, name: &str, file: &Path) -> anyhow::Re
         temporary.as_file().sync_all()?;
         temporary.persist_noclobber(&file).map(drop).map_err(|failed| failed.error.into())
     };
-    write_file().with_context(|| format!("cannot write {file:?}"))?;
-    print_done(global, &format!("Image '{name}' is exported to {}.", file.display()))
+    write_file().with_context(|| format!("cannot write {file:?}"))
 }

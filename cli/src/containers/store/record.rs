@@ -1,7 +1,7 @@
 //! A container's `state` file: who owns the container, what the owner is doing, and which layer is current.
 
 use super::{lock, volume};
-use crate::args::StorageFormat;
+use crate::containers::options::StorageFormat;
 use crate::containers::tree::path_of;
 use anyhow::ensure;
 use rustix::fs::OFlags;

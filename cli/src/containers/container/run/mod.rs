@@ -21,9 +21,9 @@ pub use holder::hold;
 pub use hooks::run_hook;
 pub use supervisor::supervise;
 
-use crate::args::{HookArgs, Locations};
 use crate::containers::kernel::process;
 use crate::containers::lxc::{Lxc, Runtime};
+use crate::containers::options::{HookOptions, Locations};
 use anyhow::Context as _;
 use init::Init;
 use rustix::process::Pid;
@@ -40,12 +40,12 @@ pub struct Run {
     store: PathBuf,
     lxc: Lxc,
     runtime: Runtime,
-    args: HookArgs,
+    args: HookOptions,
 }
 
 impl Run {
     /// Reads the arguments that the config passes. Does not touch the volume.
-    pub fn new(locations: &Locations, args: &HookArgs) -> anyhow::Result<Run> {
+    pub fn new(locations: &Locations, args: &HookOptions) -> anyhow::Result<Run> {
         crate::containers::store::check_name("container", &args.name)?;
         anyhow::ensure!(crate::containers::store::is_id(&args.id), "{:?} is not a container's ID", args.id);
         let lxc = Lxc::new(locations.lxcpath.as_deref())?;

@@ -7,8 +7,8 @@
 use super::ballast::Ballast;
 use super::cache::Cache;
 use super::status::{FULL, Reporter};
-use crate::args::DiskArgs;
 use crate::containers::kernel::process::log;
+use crate::containers::options::DiskOptions;
 use crate::containers::store::LOCK_TIMEOUT;
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::record::{Record, final_reason};
@@ -78,7 +78,7 @@ pub fn wait_for_lock(path: &Path) -> anyhow::Result<File> {
 
 /// A layer's file. Every error of its methods is final.
 pub struct Backing {
-    args: DiskArgs,
+    args: DiskOptions,
     directory: File,
     file: File,
     /// Only the run of a container has one.
@@ -88,7 +88,7 @@ pub struct Backing {
 
 impl Backing {
     /// Locks the file. Also returns its size.
-    pub fn open(args: &DiskArgs, reporter: Reporter) -> anyhow::Result<(Backing, u64)> {
+    pub fn open(args: &DiskOptions, reporter: Reporter) -> anyhow::Result<(Backing, u64)> {
         let directory = File::open(args.layer.parent().context("the layer has no directory")?)?;
         let mut backing =
             Backing { args: args.clone(), directory, file: wait_for_lock(&args.layer)?, ballast: None, reporter };

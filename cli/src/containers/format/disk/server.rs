@@ -3,9 +3,9 @@
 use super::backing::Backing;
 use super::cache::Cache;
 use super::status::Reporter;
-use crate::args::DiskArgs;
 use crate::containers::kernel::loop_device::BLOCK_BYTES;
 use crate::containers::kernel::process::ignore_termination;
+use crate::containers::options::DiskOptions;
 use fuser::{Errno, FileAttr, FileHandle, INodeNo, LockOwner, OpenFlags, ReplyEmpty, Request};
 use rustix::fs::FallocateFlags;
 use std::os::fd::AsFd as _;
@@ -69,7 +69,7 @@ struct Server {
 }
 
 /// Serves the FUSE channel on standard input until it is unmounted.
-pub fn serve(args: &DiskArgs) {
+pub fn serve(args: &DiskOptions) {
     let reporter = Reporter::default();
     let run = || -> anyhow::Result<()> {
         ignore_termination()?;
