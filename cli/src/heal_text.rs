@@ -1,8 +1,8 @@
 //! `volume heal` as text for people.
 
-use crate::clock::{date, span};
 use crate::output::{not_healthy, size, table};
 use crate::problem_text::{describe_problems, describe_reason};
+use brickfs_admin::clock::{date, span};
 use brickfs_common::cluster::heal_report::{CompareReport, Difference, HealInfo, HealJob, MemberHeal};
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -2,25 +2,20 @@
 //! whole cluster on one machine. Exit codes: 0 ok, 1 failed, 2 usage, 3 degraded (`--check` and `doctor`).
 
 mod activity_text;
-mod admin;
 mod args;
-mod clock;
 mod cmd;
 mod command_line;
 mod containers;
 mod csi;
 mod discovery;
 mod doctor;
-mod door;
 mod gluster;
 mod heal_text;
-mod interrupts;
 mod ip;
 mod manual;
 mod members;
 mod mirror;
 mod node;
-mod notice;
 mod output;
 mod path_text;
 mod playground;
@@ -34,19 +29,8 @@ mod ssh;
 mod volume_text;
 
 use args::{Args, Group};
+use brickfs_admin::{UsageError, notice};
 use std::process::ExitCode;
-
-/// A wrong use of the command that only shows while it runs: exit code 2.
-#[derive(Debug)]
-pub struct UsageError(pub String);
-
-impl std::fmt::Display for UsageError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for UsageError {}
 
 /// How a command ended that has no error left to print.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

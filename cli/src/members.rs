@@ -1,8 +1,7 @@
 //! Asking nodes how they stand in Raft, each on its own socket for its own row: so a node that is dead, paused or cut
 //! off is seen as it is, not as others take it to be.
 
-use crate::admin::{ask_once, unexpected};
-use crate::door::Door;
+use brickfs_admin::{Door, ask_once, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::report::{ClusterReport, RaftNode, RaftReport, RaftRole};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Printing: tables for people, JSON for scripts, questions before what cannot be taken back.
 
-use crate::UsageError;
 use crate::args::{Format, Global};
+use brickfs_admin::UsageError;
 pub use brickfs_common::size_text::size;
 use serde::Serialize;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};

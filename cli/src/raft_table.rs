@@ -1,8 +1,8 @@
 //! How Raft is shown: a table with a line for each node; in words what changed between two of them, and what follows where
 //! no majority is there.
 
-use crate::clock::date;
 use crate::output::table;
+use brickfs_admin::clock::date;
 use brickfs_common::cluster::report::{NoMajority, RaftMemberReport, RaftNode, RaftReport, RaftRole};
 
 /// The table of `cluster raft`. LAST LOG is an entry's index, and after `@` the term it was made in.

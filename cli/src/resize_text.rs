@@ -1,8 +1,8 @@
 //! Plans, progress and losses of add-brick, rebalance and remove-brick as text for people.
 
-use crate::clock::{date, span};
 use crate::output::{size, table};
 use crate::snapshot_text::describe_held;
+use brickfs_admin::clock::{date, span};
 use brickfs_common::cluster::elastic::{Amount, Phase, Skipped};
 use brickfs_common::cluster::resize_plan::{Loss, ResizePlan};
 use brickfs_common::cluster::resize_report::{Operation, ResizeState, ResizeStatus, SetResizeStatus};

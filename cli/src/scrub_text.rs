@@ -1,9 +1,9 @@
 //! The status of a scrub as text for people.
 
-use crate::clock::{date, now_ms, span};
 use crate::output::{size, table};
 use crate::problem_text::describe_problems;
 use crate::progress::bar;
+use brickfs_admin::clock::{date, now_ms, span};
 use brickfs_common::scrub::report::{BrickScrub, ScrubState, ScrubStatus};
 use std::fmt::Write as _;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! Runs a command on another machine through the operator's `ssh`, with its configuration, keys and prompts.
 
-use crate::UsageError;
+use brickfs_admin::UsageError;
 use brickfs_common::volume_spec::shorten;
 use std::io::{self, Read, Write as _};
 use std::net::Ipv6Addr;

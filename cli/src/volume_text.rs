@@ -1,10 +1,10 @@
 //! Volumes as text for people: what they are, how their bricks and sets are.
 
-use crate::clock::date;
 use crate::output::{not_healthy, size, table};
 use crate::problem_text::{causes_of, describe_problems, describe_reason};
 use crate::raft_table::describe_no_majority;
 use crate::snapshot_text::{describe_drained, describe_held};
+use brickfs_admin::clock::date;
 use brickfs_common::cluster::admin::{VolumeInfo, VolumeStatus};
 use brickfs_common::cluster::set_report::{LeftReport, ReplaceReport, SetReport};
 use brickfs_common::health::{Cause, Problem};

@@ -1,8 +1,8 @@
 //! `brickctl image` and `brickctl container` as typed, and their conversion to the library's options.
 
 use super::Global;
-use crate::UsageError;
 use crate::containers::options;
+use brickfs_admin::UsageError;
 use brickfs_common::size_text;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use std::path::PathBuf;

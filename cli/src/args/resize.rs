@@ -1,6 +1,6 @@
 //! The arguments of `brickctl volume add-brick`, `rebalance` and `remove-brick`.
 
-use crate::UsageError;
+use brickfs_admin::UsageError;
 use clap::{Args, ValueEnum};
 
 /// `brickctl volume add-brick ...`

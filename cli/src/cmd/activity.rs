@@ -2,10 +2,9 @@
 
 use crate::Outcome;
 use crate::activity_text::{Profile, describe_locks, describe_mounts, describe_profiles, describe_top};
-use crate::admin::{ask_once, call, unexpected};
 use crate::args::{Format, Global, Top, Watch};
-use crate::door::Door;
 use crate::output::write_to_reader;
+use brickfs_admin::{Door, ask_once, call, unexpected};
 use brickfs_common::activity::{ActivityReport, MountVersion, View};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use serde::Serialize;

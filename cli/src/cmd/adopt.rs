@@ -1,12 +1,11 @@
 //! `brickctl volume adopt`: starts an adoption on the directory's node, and follows it.
 
 use crate::Outcome;
-use crate::admin::{call, unexpected};
 use crate::args::{Adopt, Format, Global};
-use crate::door::Door;
 use crate::output::{confirm, print_json, size, write_out};
 use crate::progress::bar;
 use anyhow::{Context as _, bail};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::adoption::{AdoptOrder, AdoptionPhase, AdoptionReport, Obstacle};
 use std::io::IsTerminal as _;

@@ -1,13 +1,12 @@
 //! Commands about all volumes at once, asked for with no name or, as with GlusterFS, with the name `all`.
 
+use crate::Outcome;
 use crate::activity_text::describe_mounts;
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, Watch};
 use crate::cmd::activity;
-use crate::door::Door;
 use crate::output::{print_json, write_out};
 use crate::volume_text::describe_status;
-use crate::{Outcome, UsageError};
+use brickfs_admin::{Door, UsageError, call, unexpected};
 use brickfs_common::activity::View;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeInfo};
 

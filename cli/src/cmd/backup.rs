@@ -1,11 +1,11 @@
 //! `brickctl cluster backup` and `restore`: the file of a backup is written and read here, what is in it is `brickd`'s
 //! matter. A passphrase comes from a file, never from the command line, where other users could see it.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global};
 use crate::output::{confirm, print_json, write_out};
-use crate::{Outcome, UsageError, discovery};
+use crate::{Outcome, discovery};
 use anyhow::{Context as _, bail};
+use brickfs_admin::{UsageError, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::backup::{BackupText, Restored};
 use brickfs_common::cluster::secret_text::SecretText;

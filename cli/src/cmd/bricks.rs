@@ -1,11 +1,10 @@
 //! `brickctl volume replace-brick` and `reset-brick`: an order, and then a look every now and then until the brick has
 //! everything. Whoever stops looking stops nothing else.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, ReplaceBrick, ResetBrick};
-use crate::door::Door;
 use crate::output::{confirm, print_done};
 use anyhow::{Context as _, bail};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeStatus};
 use brickfs_common::health::{Cause, Problem};
 use brickfs_common::jobs::JobKind;

@@ -1,10 +1,9 @@
 //! `brickctl peer can-stop`.
 
 use crate::Outcome;
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global};
-use crate::door::Door;
 use crate::output::{print_json, write_out};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::stop_report::StopReport;
 

@@ -1,13 +1,12 @@
 //! `brickctl client`: machines that are no nodes. A bundle is the only thing that standard output gets of `client add`, so
 //! that it can be piped to the other machine.
 
-use crate::admin::{call, unexpected};
 use crate::args::{ClientCommand, Format, Global};
-use crate::clock::date;
-use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
-use crate::{Outcome, UsageError, discovery};
+use crate::{Outcome, discovery};
 use anyhow::{Context as _, bail};
+use brickfs_admin::clock::date;
+use brickfs_admin::{Door, UsageError, call, unexpected};
 use brickfs_client::away::Away;
 use brickfs_client::security::bundle::Bundle;
 use brickfs_client::security::installed;

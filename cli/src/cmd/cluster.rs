@@ -1,7 +1,6 @@
 //! `brickctl cluster`: how the nodes are and how they agree.
 
 use crate::activity_text::describe_mount_versions;
-use crate::admin::{call, unexpected};
 use crate::args::{ClusterCommand, Format, Global};
 use crate::cmd::activity::{WithMounts, mount_versions};
 use crate::cmd::backup::{Order, backup, restore};
@@ -9,6 +8,7 @@ use crate::output::{not_healthy, print_json, table, write_out, write_to_reader};
 use crate::problem_text::describe_problems;
 use crate::raft_table::{describe_changes, describe_no_majority, describe_raft};
 use crate::{Outcome, discovery, members};
+use brickfs_admin::{call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::report::{ClusterReport, RaftReport};
 use brickfs_common::cluster::state::NodeRole;

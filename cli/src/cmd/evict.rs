@@ -1,11 +1,10 @@
 //! `brickctl volume evict`: finds the one mount that the administrator means, and ends its lease.
 
 use crate::activity_text::short_id;
-use crate::admin::{call, unexpected};
 use crate::args::{Evict, Global};
-use crate::door::Door;
 use crate::output::{confirm, print_done};
 use anyhow::bail;
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::activity::{MountReport, View};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::volume_spec::shorten;

@@ -1,12 +1,11 @@
 //! `brickctl volume heal`: what is left to be healed; the members of each set compared, and healed of what differs.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, HealWhat};
-use crate::door::Door;
 use crate::heal_text::{describe_compare, describe_info, describe_progress};
 use crate::output::{print_json, write_out};
-use crate::{Outcome, UsageError, discovery};
+use crate::{Outcome, discovery};
 use anyhow::bail;
+use brickfs_admin::{Door, UsageError, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob};
 use std::io::{IsTerminal as _, Write as _};

@@ -60,7 +60,8 @@ fn print_list(global: &Global, images: Vec<Listed>) -> anyhow::Result<()> {
     let mut rows = vec![["NAME", "SIZE", "CONTAINERS", "CREATED", "SOURCE"].map(str::to_owned).to_vec()];
     rows.extend(images.into_iter().map(|Listed { name, info, containers, .. }| match info {
         Some(info) => {
-            let (created, source) = (crate::clock::date(info.created_ms), info.source.escape_debug().to_string());
+            let (created, source) =
+                (brickfs_admin::clock::date(info.created_ms), info.source.escape_debug().to_string());
             vec![name, size(info.bytes), containers.len().to_string(), created, source]
         }
         None => vec![name, "(partly deleted)".to_owned()],

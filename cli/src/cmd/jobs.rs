@@ -1,9 +1,8 @@
 //! `brickctl volume jobs`.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global};
-use crate::door::Door;
 use crate::output::{print_json, table, write_out};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::jobs::{BrickJob, JobReport, JobStatus};
 

@@ -1,10 +1,9 @@
 //! `brickctl volume locate`: where the data of a file is stored.
 
 use crate::Outcome;
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global};
-use crate::door::Door;
 use crate::output::{print_json, size, table, write_out};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::stripes::Location;
 

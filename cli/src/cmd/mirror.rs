@@ -1,10 +1,10 @@
 //! `brickctl mirror`: runs a mirror, and shows its status.
 
 use crate::args::{Format, Global, MirrorCommand, MirrorEnds, MirrorRun};
-use crate::clock::{date, span};
 use crate::mirror::{Ends, Operator, Options, Status, Summary};
 use crate::output::{confirm, print_error, print_json, size, table, write_out};
 use crate::{Outcome, discovery};
+use brickfs_admin::clock::{date, span};
 use std::time::Duration;
 
 /// Runs a subcommand.

@@ -1,14 +1,13 @@
 //! `brickctl peer`: the nodes of the cluster. A token is the only thing that standard output gets of
 //! `peer token`, so that it can be piped to the other machine.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, PeerCommand};
-use crate::clock::{date, now_ms, span};
 use crate::cmd::cluster::role_name;
-use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
-use crate::{Outcome, UsageError, discovery};
+use crate::{Outcome, discovery};
 use anyhow::Context as _;
+use brickfs_admin::clock::{date, now_ms, span};
+use brickfs_admin::{Door, UsageError, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, JoinToken, Joined, PeerInfo};
 use brickfs_common::cluster::secret_text::SecretText;
 use std::io::Read as _;

@@ -1,13 +1,12 @@
 //! `brickctl peer probe`: runs `peer join` on each host through SSH. Every host gets a token of its own, on standard input.
 
 use super::peer::make_token;
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global};
-use crate::door::Door;
 use crate::output::{print_error, print_json, write_out};
 use crate::ssh::{self, Destination, Finished};
 use crate::{Outcome, gluster};
 use anyhow::{Context as _, bail};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::report::ClusterReport;
 use brickfs_common::ids::ClusterId;

@@ -1,10 +1,9 @@
 //! `brickctl volume quota`.
 
 use crate::Outcome;
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, Quota, QuotaCommand};
-use crate::door::Door;
 use crate::output::{print_done, print_json, size, table, write_out};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::quota::Limits;
 use brickfs_common::quota::report::{QuotaOrder, QuotaReport, QuotaRow, QuotaState};

@@ -1,10 +1,8 @@
 //! `brickctl volume add-brick` and `remove-brick` with a `--replica` that differs from the volume's replica count.
 
-use crate::UsageError;
-use crate::admin::{call, unexpected};
 use crate::args::{AddBrick, Global, RemoveBrick, RemoveWord};
-use crate::door::Door;
 use crate::output::{confirm, print_done};
+use brickfs_admin::{Door, UsageError, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeInfo};
 
 fn info_of(answer: AdminResult) -> anyhow::Result<VolumeInfo> {

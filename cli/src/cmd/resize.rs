@@ -1,16 +1,14 @@
 //! `brickctl volume add-brick`, `rebalance` and `remove-brick`. The cluster does the work in the background: interrupting
 //! a command that waits or watches does not stop it.
 
-use crate::UsageError;
-use crate::admin::{call, unexpected};
 use crate::args::{AddBrick, Format, Global, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
-use crate::door::Door;
 use crate::output::{confirm, print_json, write_out};
 use crate::resize_text::{
     describe_loss, describe_plan, describe_shortage, describe_status, describe_wait, progress_line,
 };
 use crate::snapshot_text::describe_drained;
 use anyhow::bail;
+use brickfs_admin::{Door, UsageError, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::elastic::Phase;
 use brickfs_common::cluster::resize_plan::{Loss, ResizePlan, SurveyAnswer};

@@ -1,9 +1,9 @@
 //! `brickctl cluster rotate-ca`: replaces the cluster's CA. The nodes do the work, so each command is one call.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, RotateCa};
 use crate::output::{print_json, write_out};
 use crate::{Outcome, discovery};
+use brickfs_admin::{call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::ca_rotation::{CaReport, Need};
 
@@ -13,7 +13,7 @@ pub fn run(global: &Global, step: &RotateCa) -> anyhow::Result<Outcome> {
     let request = match step {
         RotateCa::Start { force } => {
             // The rotation would lock out an administrator whose bundle is from an older release.
-            if let crate::door::Door::Host { away, .. } = &door {
+            if let brickfs_admin::Door::Host { away, .. } = &door {
                 away.renew_if_outdated()?;
             }
             AdminCall::RotateCaStart { force: *force }

@@ -1,11 +1,10 @@
 //! `brickctl volume scrub`. The cluster does the work in the background: interrupting `--watch` does not stop it.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, Scrub, ScrubWord};
-use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, write_out};
 use crate::scrub_text::{describe_status, progress_line};
-use crate::{Outcome, UsageError, progress};
+use crate::{Outcome, progress};
+use brickfs_admin::{Door, UsageError, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::scrub::ScrubAction;
 use brickfs_common::scrub::report::{ScrubState, ScrubStatus};

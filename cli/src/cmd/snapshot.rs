@@ -1,13 +1,12 @@
 //! `brickctl snapshot`. The cluster does the work in the background: interrupting a command does not stop it.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, SnapshotCommand};
 use crate::cmd::all_volumes;
-use crate::door::Door;
 use crate::output::{confirm, confirm_on_terminal, print_done, print_json, table, write_out};
 use crate::snapshot_text::{describe_drained, describe_rejoined};
-use crate::{Outcome, clock, discovery, progress};
+use crate::{Outcome, discovery, progress};
 use anyhow::{bail, ensure};
+use brickfs_admin::{Door, call, clock, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::snapshot::report::{SnapshotOrder, SnapshotReport, SnapshotRow};
 use brickfs_common::volume_spec::shorten;

@@ -1,6 +1,5 @@
 //! `brickctl volume`: each command is one call to `brickd` and the printing of its answer.
 
-use crate::admin::{call, unexpected};
 use crate::args::{Format, Global, VolumeCommand};
 use crate::cmd::activity;
 use crate::cmd::all_volumes;
@@ -8,11 +7,11 @@ use crate::cmd::bricks;
 use crate::cmd::heal;
 use crate::cmd::replicas;
 use crate::cmd::resize;
-use crate::door::Door;
 use crate::output::{confirm, print_done, print_json, table, write_out};
 use crate::volume_text::{describe_status, describe_volume};
 use crate::{Outcome, discovery};
 use anyhow::{Context as _, bail};
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, OptionValue, VolumeInfo, VolumeStatus};
 
 /// Runs a command of the group.

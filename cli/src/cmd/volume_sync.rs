@@ -1,9 +1,8 @@
 //! `brickctl volume sync`.
 
-use crate::admin::call;
 use crate::args::Global;
-use crate::door::Door;
 use crate::output::print_done;
+use brickfs_admin::{Door, call};
 use brickfs_common::cluster::admin::AdminCall;
 
 /// Returns when all changes that the volume has acknowledged are on its disks.

@@ -7,8 +7,8 @@ use crate::containers::options::StorageFormat;
 use crate::containers::store::lock::{self, Access};
 use crate::containers::store::{self, Staging, Store};
 use crate::containers::tree::{Progress, Sink, Totals, TreeWriter, copy_tree, count, open_inside, path_of};
-use crate::notice;
 use anyhow::{Context as _, ensure};
+use brickfs_admin::notice;
 use brickfs_common::size_text::size;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -141,7 +141,7 @@ impl NewImage<'_> {
         drop(workspace);
         let info = ImageInfo {
             id: store::new_id(),
-            created_ms: crate::clock::now_ms(),
+            created_ms: brickfs_admin::clock::now_ms(),
             source: source.to_owned(),
             files: totals.files,
             bytes: totals.bytes,

@@ -1,8 +1,8 @@
 //! The controller's part in a CA rotation: it confirms that its Secret holds a bundle of the new CA. `rotate-ca finish` waits
 //! for that. The controller keeps no connection on which it could hear of a rotation, so it polls.
 
-use crate::notice;
 use anyhow::Context as _;
+use brickfs_admin::notice;
 use brickfs_client::away::Away;
 use std::path::Path;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::operations::Reply;
 use super::volume::VolumeMount;
-use crate::notice;
+use brickfs_admin::notice;
 use brickfs_csi_proto::registration::{self, RegistrationStatus, registration_server::Registration};
 use brickfs_csi_proto::v1::identity_server::Identity;
 use brickfs_csi_proto::v1::plugin_capabilities::{Capability, Expansion, ExpansionType, Service, ServiceType};

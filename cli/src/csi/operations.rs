@@ -1,7 +1,7 @@
 //! Runs the calls that may block on the volume. A call goes on after its caller has given up, so a large claim is deleted
 //! in the end. A repetition gets `ABORTED` meanwhile, so an outage costs one thread for each claim or target.
 
-use crate::notice;
+use brickfs_admin::notice;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

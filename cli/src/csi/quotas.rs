@@ -1,8 +1,7 @@
 //! The quotas of claims, through the Admin service of any server that the controller's bundle names.
 
 use super::request::VolumeId;
-use crate::admin::{call, unexpected};
-use crate::door::Door;
+use brickfs_admin::{Door, call, unexpected};
 use brickfs_client::away::Away;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::quota::report::{QuotaOrder, QuotaRow, QuotaState};

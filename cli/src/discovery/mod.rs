@@ -4,11 +4,10 @@
 pub mod liveness;
 pub mod record;
 
-use crate::UsageError;
 use crate::args::Global;
-use crate::door::Door;
 use crate::members::Member;
 use anyhow::{Context as _, bail};
+use brickfs_admin::{Door, UsageError};
 use liveness::Life;
 use record::{NodePaths, Playground};
 use std::fs;

@@ -2,7 +2,7 @@
 
 use super::findings::{About, Check, Findings};
 use super::network::CLOCK_FIX;
-use crate::clock::{date, now_ms};
+use brickfs_admin::clock::{date, now_ms};
 use brickfs_client::security::authority::AuthorityCertificate;
 use brickfs_common::cluster::admin::ClientInfo;
 

@@ -3,8 +3,7 @@
 use super::findings::{About, Check, Findings};
 use super::network::{self, Target, UPGRADE};
 use super::{certificates, machine};
-use crate::admin::{ask_once, unexpected};
-use crate::door::Door;
+use brickfs_admin::{Door, ask_once, unexpected};
 use brickfs_client::security::identity::Identity;
 use brickfs_client::security::revocation::Revocations;
 use brickfs_client::security::tls::Credentials;

@@ -12,11 +12,10 @@ mod mounts;
 mod network;
 mod stopped;
 
-use crate::admin::{ask_once, unexpected};
 use crate::args::{DoctorArgs, Format, Global};
-use crate::door::Door;
 use crate::output::{print_json, write_out};
 use crate::{Outcome, discovery};
+use brickfs_admin::{Door, ask_once, unexpected};
 use brickfs_client::config_file::SERVER_CONFIG;
 use brickfs_client::security::identity::Identity;
 use brickfs_client::security::installed::CLIENT_CONFIG;

@@ -2,7 +2,7 @@
 
 use super::THIS_MACHINE;
 use super::findings::{Check, Findings};
-use crate::clock::span;
+use brickfs_admin::clock::span;
 use brickfs_client::probe::{ClockOffset, probe};
 use brickfs_client::security::tls::Credentials;
 use std::sync::Arc;

@@ -7,12 +7,11 @@
 //!
 //! Several matches are an error. A host without a match stays as typed, and `brickd` refuses it with the list of nodes.
 
-use crate::admin::ask_once;
 use crate::args::Global;
 use crate::discovery;
-use crate::door::Door;
 use crate::ip::{is_own, resolve};
 use anyhow::{Context as _, bail};
+use brickfs_admin::{Door, ask_once};
 use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, PeerInfo};
 use brickfs_common::ids::NodeId;

@@ -1,8 +1,7 @@
 //! Counts what a cycle transfers, shows its progress, and limits its bandwidth.
 
 use super::tasks::lock;
-use crate::interrupts;
-use crate::notice;
+use brickfs_admin::{interrupts, notice};
 use brickfs_common::size_text::size;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use serde::Serialize;

@@ -20,8 +20,7 @@ pub use meter::Counts;
 pub use options::{Ends, Options};
 pub use status::{Failure, Status, status};
 
-use crate::door::Door;
-use crate::{UsageError, interrupts};
+use brickfs_admin::{Door, UsageError, interrupts};
 use cycle::{Cycle, Refusal};
 use meter::Meter;
 use serde::Serialize;

@@ -2,10 +2,8 @@
 
 use super::files::Files;
 use super::options::Ends;
-use crate::admin::{call, unexpected};
-use crate::door::Door;
-use crate::{UsageError, interrupts};
 use anyhow::{Context as _, bail, ensure};
+use brickfs_admin::{Door, UsageError, call, interrupts, unexpected};
 use brickfs_client::away::Away;
 use brickfs_client::security::installed::{CLIENT_CONFIG, Installed, addresses_for, choose, dir_of, load};
 use brickfs_client::volume::{ConnectError, ConnectOptions, Target, Volume};

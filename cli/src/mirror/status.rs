@@ -2,10 +2,9 @@
 
 use super::options::Ends;
 use super::site::Site;
-use crate::clock::{now_ms, span};
-use crate::door::Door;
-use crate::notice;
 use anyhow::Context as _;
+use brickfs_admin::clock::{now_ms, span};
+use brickfs_admin::{Door, notice};
 use brickfs_common::snapshot::mirror::MirrorName;
 use serde::{Deserialize, Serialize};
 use std::fs;

@@ -5,8 +5,8 @@
 use super::files::{FileResult, Files, object_of, unless};
 use super::listing::Listing;
 use super::tasks::{DEPTH_MAX, Position};
-use crate::interrupts;
 use anyhow::{Context as _, bail, ensure};
+use brickfs_admin::interrupts;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making, ObjectRef};

@@ -12,10 +12,11 @@ mod plan;
 mod service;
 mod system;
 
+use crate::Outcome;
 use crate::args::{Format, Global, NodeCommand, NodeInit};
 use crate::output::{confirm, print_json, write_out};
-use crate::{Outcome, UsageError};
 use anyhow::{Context as _, ensure};
+use brickfs_admin::UsageError;
 use plan::{Plan, Stage};
 use service::Service;
 use std::fs::{self, File};

@@ -3,10 +3,10 @@
 use super::device::{Device, Signature};
 use super::fstab::{self, Entry};
 use super::system;
-use crate::UsageError;
 use crate::args::{FileSystem, NodeInit};
 use crate::output::size;
 use anyhow::{Context as _, bail, ensure};
+use brickfs_admin::UsageError;
 use brickfs_client::mount_table::{self, Entry as Mount};
 use std::fs;
 use std::io::ErrorKind;

@@ -2,9 +2,9 @@
 
 use super::advertise::{self, Choice};
 use super::system::{self, systemctl};
-use crate::admin::{call, unexpected};
 use crate::discovery::DEFAULT_SOCKET;
 use anyhow::{Context as _, ensure};
+use brickfs_admin::{call, unexpected};
 use brickfs_client::config_file::{self, SERVER_CONFIG, SERVER_KEYS, Setting};
 use brickfs_client::security::identity::Identity;
 use brickfs_common::cluster::address::DEFAULT_PORT;

@@ -3,7 +3,6 @@
 
 use super::wait::wait_for;
 use super::{cut, process};
-use crate::UsageError;
 use crate::args::NODES_MAX;
 use crate::cmd::peer;
 use crate::discovery::liveness::Life;
@@ -11,6 +10,7 @@ use crate::discovery::record::{Cut, LISTEN_ADDRESS, NodePaths, Playground, liste
 use crate::discovery::require_record;
 use crate::members::ask_status;
 use anyhow::{Context as _, bail};
+use brickfs_admin::UsageError;
 use brickfs_common::cluster::admin::Joined;
 use std::fs;
 use std::net::TcpListener;

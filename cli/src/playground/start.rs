@@ -2,12 +2,12 @@
 //! a step fails, what was made before it is taken down again.
 
 use super::{cut, mounts, nodes, process, stop, volume};
-use crate::UsageError;
 use crate::args::{Format, Global, NODES_MAX, PlaygroundStart};
 use crate::discovery::record::{Playground, RECORD_VERSION, node_name, port_of};
 use crate::discovery::{absolute, remember};
 use crate::output::{print_json, write_out};
 use anyhow::{Context as _, bail};
+use brickfs_admin::UsageError;
 use brickfs_common::volume_spec::{REPLICA_MAX, VOLUME_BRICKS_MAX, is_volume_name};
 use std::fs;
 use std::path::Path;

@@ -1,10 +1,10 @@
 //! The volume of a playground: which node has which brick, making and mounting it.
 
 use super::mounts;
-use crate::admin::{call, unexpected};
 use crate::args::PlaygroundStart;
 use crate::discovery::record::{NodePaths, node_name};
 use anyhow::bail;
+use brickfs_admin::{call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use std::path::Path;
 

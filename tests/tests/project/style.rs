@@ -33,7 +33,8 @@ const EDGES: &[(&str, &[&str])] = &[
         &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport", "brickfs-packaging"],
     ),
     ("brickfs-sim", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-mount", "brickfs-sim-server"]),
-    ("brickfs-cli", &["brickfs-common", "brickfs-proto", "brickfs-csi-proto", "brickfs-client", "brickfs-packaging"]),
+    ("brickfs-admin", &["brickfs-client", "brickfs-common", "brickfs-proto"]),
+    ("brickfs-cli", &["brickfs-admin", "brickfs-client", "brickfs-common", "brickfs-csi-proto", "brickfs-packaging"]),
     // What tests see of the product is its programs and its wire.
     ("brickfs-tests", &["brickfs-common", "brickfs-proto", "brickfs-csi-proto"]),
     ("brickfs-benches", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-server"]),

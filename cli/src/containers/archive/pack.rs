@@ -2,8 +2,8 @@
 
 use super::{BLOCK_BYTES, XATTR_PREFIX};
 use crate::containers::tree::{Content, Entry, Kind, Meta, Progress, Source, read_tree};
-use crate::notice;
 use anyhow::Context as _;
+use brickfs_admin::notice;
 use rustix::fs::{FileType, Timespec};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write};
 use std::os::unix::ffi::OsStrExt as _;

@@ -114,7 +114,7 @@ fn new_spec(
 ) -> anyhow::Result<Spec> {
     let mut spec = Spec {
         id: store::new_id(),
-        created_ms: crate::clock::now_ms(),
+        created_ms: brickfs_admin::clock::now_ms(),
         image: image.to_owned(),
         image_id: origin.map_or(image_id, |origin| &origin.image_id).to_owned(),
         network: Network::new(settings, origin.and_then(|origin| origin.network.as_ref()))?,

@@ -46,7 +46,7 @@ pub fn mount(store: &Store, container: &Container, directory: &Path) -> anyhow::
 
 /// The background process. It detaches the view when it is terminated or has lost the container.
 pub fn expose(store: &Store, container: &Container, directory: &Path) -> anyhow::Result<()> {
-    crate::interrupts::catch()?;
+    brickfs_admin::interrupts::catch()?;
     if volume::is_in_snapshot(&store.root)? {
         let record = Record::read_uncached(&container.directory).context("cannot read its state")?;
         ensure!(record.phase != Phase::Deleting, "it is partly deleted in this snapshot; use an earlier one");

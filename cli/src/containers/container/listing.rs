@@ -5,7 +5,7 @@ use super::spec::{BindMount, Network, Spec};
 use crate::containers::options::{Locations, StorageFormat};
 use crate::containers::store::record::Phase;
 use crate::containers::store::{self, Store};
-use crate::notice;
+use brickfs_admin::notice;
 use serde::Serialize;
 
 /// A container in a listing. Its JSON form is stable.

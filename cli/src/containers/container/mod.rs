@@ -25,7 +25,7 @@ use crate::containers::images::{self, NewImage};
 use crate::containers::lxc::Lxc;
 use crate::containers::options::{Changes, Locations, Settings, StorageFormat};
 use crate::containers::store::{self, Store};
-use crate::interrupts;
+use brickfs_admin::interrupts;
 use catalogue::Container;
 use create::Origin;
 use std::path::Path;

@@ -10,8 +10,8 @@ use crate::containers::kernel::overlay::{UPPER, WORK};
 use crate::containers::options::StorageFormat;
 use crate::containers::store::Store;
 use crate::containers::tree::Scratch;
-use crate::notice;
 use anyhow::Context as _;
+use brickfs_admin::notice;
 use std::path::{Path, PathBuf};
 
 pub use files::{default_layer_size, grow_layer};

@@ -27,7 +27,7 @@ pub fn import(
     format: Option<StorageFormat>,
 ) -> anyhow::Result<Listed> {
     store::check_name("image", name)?;
-    crate::interrupts::catch()?;
+    brickfs_admin::interrupts::catch()?;
     let cannot_import = || format!("cannot import {source:?}");
     let opened = open_source(locations, source).with_context(cannot_import)?;
     let store = &Store::open_or_create(locations.store.as_deref())?;
@@ -44,7 +44,7 @@ pub fn bootstrap(
     format: Option<StorageFormat>,
 ) -> anyhow::Result<Listed> {
     store::check_name("image", name)?;
-    crate::interrupts::catch()?;
+    brickfs_admin::interrupts::catch()?;
     let store = &Store::open_or_create(locations.store.as_deref())?;
     let info = build(&NewImage { store, name, format }, suite, mirror)?;
     Ok(Listed::new(store, name, Some(info), Vec::new()))
@@ -53,7 +53,7 @@ pub fn bootstrap(
 /// Stores a directory image as one file. Its containers must be stopped.
 pub fn convert(locations: &Locations, name: &str) -> anyhow::Result<()> {
     let store = Store::open(locations.store.as_deref())?;
-    crate::interrupts::catch()?;
+    brickfs_admin::interrupts::catch()?;
     let check_unused = || users(&store, name)?.iter().try_for_each(|user| container::require_stopped(&store, user));
     images::convert(&store, name, check_unused).with_context(|| format!("cannot convert image {name:?}"))
 }
@@ -173,7 +173,7 @@ pub fn export(locations: &Locations, name: &str, file: &Path) -> anyhow::Result<
     let store = &Store::open_to_read(locations.store.as_deref())?;
     let image = Image::open(store, name)?;
     let root = images::mount(store, name)?;
-    crate::interrupts::catch()?;
+    brickfs_admin::interrupts::catch()?;
     let write = |output: &mut dyn std::io::Write| {
         let progress = Progress::start(&format!("Exporting {name}"), || Some(image.info.bytes));
         compression::compress(file, output, |output| pack::write_archive(&root.path(), output, &progress))

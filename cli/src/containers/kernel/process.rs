@@ -69,6 +69,6 @@ pub fn ignore_termination() -> io::Result<()> {
 /// Appends a line with the time to standard error.
 pub fn log(text: &str) {
     use std::io::Write as _;
-    let line = format!("{} {text}\n", crate::clock::date(crate::clock::now_ms()));
+    let line = format!("{} {text}\n", brickfs_admin::clock::date(brickfs_admin::clock::now_ms()));
     let _ = io::stderr().write_all(line.as_bytes()); // a full /run must not stop a container
 }

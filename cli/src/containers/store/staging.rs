@@ -4,8 +4,8 @@
 
 use super::lock::{self, Access};
 use super::{Store, all_names_in, is_id, new_id};
-use crate::notice;
 use anyhow::Context as _;
+use brickfs_admin::notice;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -33,7 +33,7 @@ impl Progress {
     /// Adds bytes. Fails once the user has interrupted the command.
     pub fn advance(&self, bytes: u64) -> io::Result<()> {
         self.0.inc(bytes);
-        crate::interrupts::check()
+        brickfs_admin::interrupts::check()
     }
 
     /// Counts the bytes that are read from `input`.

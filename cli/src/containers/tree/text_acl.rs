@@ -1,8 +1,8 @@
 //! ACLs in the text form of `tar --acls`, and their translation to the kernel's extended attributes.
 
 use super::open_inside;
-use crate::notice;
 use anyhow::{Context as _, bail, ensure};
+use brickfs_admin::notice;
 use std::collections::HashMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};

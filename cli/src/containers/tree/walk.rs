@@ -3,8 +3,8 @@
 
 use super::syncer::Syncer;
 use super::{Content, DEPTH_MAX, Entry, Kind, Meta, Sink, Source, path_of};
-use crate::notice;
 use anyhow::{Context as _, ensure};
+use brickfs_admin::notice;
 use rustix::fs::{AtFlags, Dir, FileType, Mode, OFlags, SeekFrom, Statx, StatxAttributes, StatxFlags, Timespec};
 use rustix::io::Errno;
 use std::collections::HashMap;

@@ -5,10 +5,10 @@ use super::Telling;
 use super::leader_killed::wait_for_next;
 use super::observe::{Observer, Reign, find_reign, give_command, has_caught_up, row};
 use super::quiet::{names_of, settled};
-use crate::clock::span;
 use crate::playground::nodes;
 use crate::raft_table::last_log;
 use anyhow::{Context as _, bail};
+use brickfs_admin::clock::span;
 use brickfs_common::cluster::report::RaftMemberReport;
 use std::time::{Duration, Instant};
 

@@ -3,8 +3,8 @@
 use super::Telling;
 use super::observe::{Observer, Reign, find_reign, has_caught_up};
 use super::quiet::{names_of, settled};
-use crate::clock::span;
 use crate::playground::nodes;
+use brickfs_admin::clock::span;
 use std::time::{Duration, Instant};
 
 /// What it takes is shown; this is when the play gives up.
