@@ -1,9 +1,9 @@
 //! `brickctl image` and `brickctl container` as typed, and their conversion to the library's options.
 
 use super::Global;
-use crate::containers::options;
 use brickfs_admin::UsageError;
 use brickfs_common::size_text;
+use brickfs_containers::options;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 

@@ -2,9 +2,9 @@
 
 use crate::Outcome;
 use crate::args::{ContainerArgs, ContainerCommand, Format, Global};
-use crate::containers::container::{self, Created, Listed, Network, background};
-use crate::containers::options::Locations;
 use crate::output::{confirm_on_terminal, print_done, print_json, table, write_out};
+use brickfs_containers::container::{self, Created, Listed, Network, background};
+use brickfs_containers::options::Locations;
 
 /// Runs a container command.
 pub fn run(global: &Global, args: &ContainerArgs) -> anyhow::Result<Outcome> {

@@ -2,10 +2,10 @@
 
 use crate::Outcome;
 use crate::args::{Format, Global, ImageArgs, ImageCommand};
-use crate::containers::image::{self, Listed};
-use crate::containers::options::Locations;
 use crate::output::{confirm_on_terminal, print_done, print_json, size, table, write_out};
 use anyhow::Context as _;
+use brickfs_containers::image::{self, Listed};
+use brickfs_containers::options::Locations;
 use std::path::Path;
 
 /// Runs an image command.

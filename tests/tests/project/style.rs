@@ -34,7 +34,18 @@ const EDGES: &[(&str, &[&str])] = &[
     ),
     ("brickfs-sim", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-mount", "brickfs-sim-server"]),
     ("brickfs-admin", &["brickfs-client", "brickfs-common", "brickfs-proto"]),
-    ("brickfs-cli", &["brickfs-admin", "brickfs-client", "brickfs-common", "brickfs-csi-proto", "brickfs-packaging"]),
+    ("brickfs-containers", &["brickfs-admin", "brickfs-client", "brickfs-common"]),
+    (
+        "brickfs-cli",
+        &[
+            "brickfs-admin",
+            "brickfs-client",
+            "brickfs-common",
+            "brickfs-containers",
+            "brickfs-csi-proto",
+            "brickfs-packaging",
+        ],
+    ),
     // What tests see of the product is its programs and its wire.
     ("brickfs-tests", &["brickfs-common", "brickfs-proto", "brickfs-csi-proto"]),
     ("brickfs-benches", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-server"]),
