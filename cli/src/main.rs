@@ -5,7 +5,6 @@ mod activity_text;
 mod args;
 mod cmd;
 mod command_line;
-mod csi;
 mod discovery;
 mod doctor;
 mod gluster;

@@ -2,10 +2,10 @@
 
 use super::client::{fetch_bundle, list_clients};
 use crate::args::{CsiCommand, CsiManifest, CsiPlugin, Format, Global};
-use crate::csi::{Manifest, ManifestOptions, Plugin, become_mount, serve_controller, serve_node};
 use crate::output::{print_json, write_out};
 use crate::{Outcome, discovery};
 use brickfs_admin::UsageError;
+use brickfs_csi::{Manifest, ManifestOptions, Plugin, become_mount, serve_controller, serve_node};
 use std::io::IsTerminal as _;
 
 /// Runs a command of the group.

@@ -35,6 +35,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("brickfs-sim", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-mount", "brickfs-sim-server"]),
     ("brickfs-admin", &["brickfs-client", "brickfs-common", "brickfs-proto"]),
     ("brickfs-containers", &["brickfs-admin", "brickfs-client", "brickfs-common"]),
+    ("brickfs-csi", &["brickfs-admin", "brickfs-client", "brickfs-common", "brickfs-csi-proto"]),
     (
         "brickfs-cli",
         &[
@@ -42,7 +43,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "brickfs-client",
             "brickfs-common",
             "brickfs-containers",
-            "brickfs-csi-proto",
+            "brickfs-csi",
             "brickfs-packaging",
         ],
     ),
