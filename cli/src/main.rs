@@ -12,7 +12,6 @@ mod heal_text;
 mod ip;
 mod manual;
 mod members;
-mod mirror;
 mod node;
 mod output;
 mod path_text;

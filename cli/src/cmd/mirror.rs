@@ -1,10 +1,10 @@
 //! `brickctl mirror`: runs a mirror, and shows its status.
 
 use crate::args::{Format, Global, MirrorCommand, MirrorEnds, MirrorRun};
-use crate::mirror::{Ends, Operator, Options, Status, Summary};
 use crate::output::{confirm, print_error, print_json, size, table, write_out};
 use crate::{Outcome, discovery};
 use brickfs_admin::clock::{date, span};
+use brickfs_mirror::{Ends, Operator, Options, Status, Summary};
 use std::time::Duration;
 
 /// Runs a subcommand.
@@ -13,10 +13,10 @@ pub fn run(global: &Global, command: &MirrorCommand) -> anyhow::Result<Outcome> 
     match *command {
         MirrorCommand::Run(MirrorRun { ref ends, every, keep, copy, verify, bwlimit }) => {
             let options = Options { ends: ends_of(ends), every, keep, copy, verify, bwlimit };
-            crate::mirror::run(door, &options, &Console { global, ends }).map(|()| Outcome::Fine)
+            brickfs_mirror::run(door, &options, &Console { global, ends }).map(|()| Outcome::Fine)
         }
         MirrorCommand::Status { ref ends, check, max_age } => {
-            let status = crate::mirror::status(door, &ends_of(ends), max_age)?;
+            let status = brickfs_mirror::status(door, &ends_of(ends), max_age)?;
             match global.output {
                 Format::Json => print_json(&status)?,
                 Format::Text => write_out(&describe(&status))?,

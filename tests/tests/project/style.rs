@@ -36,6 +36,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("brickfs-admin", &["brickfs-client", "brickfs-common", "brickfs-proto"]),
     ("brickfs-containers", &["brickfs-admin", "brickfs-client", "brickfs-common"]),
     ("brickfs-csi", &["brickfs-admin", "brickfs-client", "brickfs-common", "brickfs-csi-proto"]),
+    ("brickfs-mirror", &["brickfs-admin", "brickfs-client", "brickfs-common"]),
     (
         "brickfs-cli",
         &[
@@ -44,6 +45,7 @@ const EDGES: &[(&str, &[&str])] = &[
             "brickfs-common",
             "brickfs-containers",
             "brickfs-csi",
+            "brickfs-mirror",
             "brickfs-packaging",
         ],
     ),
