@@ -4,7 +4,7 @@
 //! replace: refused? ─▶ the new brick is made on its node, with a record ─▶ ReplaceBrick ─▶ end of the record
 //!            the set fills it and lets it in by itself (`membership::replace`)
 //! reset:   refused? ─▶ an empty disk is made ready for the next incarnation ─▶ RenewBrick ─▶ its node opens it, or first
-//!            sets aside what the brick had there (`brick::store::renew`)
+//!            sets aside what the brick had there (`brickfs_store::renew`)
 //! ```
 //!
 //! What is refused is refused before a disk is touched. A record whose end nobody hears of is ended as that of a create. A

@@ -1,4 +1,4 @@
-//! Questions to other members that are on their way (`common::replicate::compare`), and how it went with heals from here.
+//! Questions to other members that are on their way (`brickfs_replication::compare`), and how it went with heals from here.
 
 use super::Replica;
 use super::differing::Differing;

@@ -1,4 +1,4 @@
-//! Handles effects that meet an edit which was made directly on a brick. `common::replicate::conflict` has the primary's
+//! Handles effects that meet an edit which was made directly on a brick. `brickfs_replication::conflict` has the primary's
 //! side. One edit suggests more, so each conflict is followed by a comparison of the whole set.
 
 use super::shard::Shard;

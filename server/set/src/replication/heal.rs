@@ -1,5 +1,5 @@
 //! Performs the steps of a heal on the brick: the primary reads a key, and the replica takes it over or takes names out.
-//! `common::replicate::lost_removals` explains the additional keys that they exchange after a power loss.
+//! `brickfs_replication::lost_removals` explains the additional keys that they exchange after a power loss.
 
 use super::Replica;
 use crate::{Repair, SetEngine};

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! commit, message, map, tick ─▶ state machine ─▶ actions ─▶ messages, replies            `Replica::pump`, at once
-//!                              (`common::replicate`)  └───▶ apply, heal, flush, adopt    `driver::drive`, in order
+//!                              (`brickfs_replication`)  └───▶ apply, heal, flush, adopt    `driver::drive`, in order
 //!                                                           └─▶ `shard::Event`
 //! ```
 //!

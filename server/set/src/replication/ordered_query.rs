@@ -1,5 +1,5 @@
 //! Asks all in-sync replicas for the state of some keys at one position in the order of effects, and answers that query on
-//! a backup (`common::replicate::compare`). Comparisons, moves, `read-check` and repairs all use it.
+//! a backup (`brickfs_replication::compare`). Comparisons, moves, `read-check` and repairs all use it.
 
 use super::Replicas as _;
 use super::driver;

@@ -1,5 +1,5 @@
 //! The `read-check` option: data is compared on all in-sync replicas, at one position in the order of effects, before a
-//! program gets it (`common::replicate::compare`). `common::heal::read_check` decides which replica is right.
+//! program gets it (`brickfs_replication::compare`). `brickfs_replication::heal::read_check` decides which replica is right.
 //!
 //! ```text
 //! first open ─────────────────▶ size, mtime, position ─┬─ equal ─▶ trusted while the file stays open

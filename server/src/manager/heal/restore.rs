@@ -1,5 +1,5 @@
 //! Runs the comparison of `heal full` without an operator: at the end of a scrub, for a file in which a read has found a
-//! difference, and after an effect has met an edit on a brick. It restores only what is certain (`common::heal::vote`).
+//! difference, and after an effect has met an edit on a brick. It restores only what is certain (`brickfs_replication::heal::vote`).
 
 use super::Asker;
 use super::compare::Comparing;

@@ -1,5 +1,5 @@
 //! Checks the primary's version of an object against the other in-sync replicas, because a move copies only that version
-//! and then deletes all of them. It must be the majority's (`common::heal::agreement`).
+//! and then deletes all of them. It must be the majority's (`brickfs_replication::heal::agreement`).
 //!
 //! Each piece of data is compared as it is copied, while the file stays in use. The query has a position in the order of
 //! effects, so a write in flight is no difference. Attributes and names are compared once the object is sealed.

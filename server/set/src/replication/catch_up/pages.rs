@@ -1,4 +1,4 @@
-//! Lists a brick page by page for a full heal (`common::replicate::full_heal`), without the shard's lock.
+//! Lists a brick page by page for a full heal (`brickfs_replication::full_heal`), without the shard's lock.
 
 use super::super::driver;
 use super::super::heal::{self, Heal};

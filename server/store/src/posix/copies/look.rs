@@ -1,4 +1,4 @@
-//! A brick told portion by portion, for a compare (`common::heal::portion`). Names of objects, and the data of files, are read
+//! A brick told portion by portion, for a compare (`brickfs_replication::heal::portion`). Names of objects, and the data of files, are read
 //! past the store and its lock: what changes meanwhile is looked at again, in the order of effects.
 
 use super::digest::{self, digest_of_nothing, digest_range};
