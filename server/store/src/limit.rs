@@ -21,3 +21,11 @@ impl<T> Limit<T> {
         self.real
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn unit_tests_have_the_small_limits() {
+        assert_eq!(super::Limit { real: 100, small: 1 }.get(), 1);
+    }
+}
