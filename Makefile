@@ -1,4 +1,4 @@
-# BrickFS. 'make try' ends with a mounted volume, 'make test' runs every test; both as root.
+# BrickFS. 'make try' ends with a mounted volume, 'make test' runs the main tests; both as root.
 
 PREFIX ?= /usr/local
 DESTDIR ?=
@@ -16,7 +16,7 @@ SOAK_ROUNDS ?= 10
 LIFETIME_SECONDS ?= 7200
 SIM_SEEDS ?= 10000
 
-# A directory with programs that install, deb, rpm, image and kubernetes-test take instead of building them.
+# A directory with programs that install, deb, rpm, image, kubernetes-test and kernel-test take instead of building them.
 INSTALL_FROM ?=
 # Where 'make deb' puts the packages, and further options for cargo-deb, such as --fast or --deb-revision 2.
 DEB_DIR ?= target/debian
@@ -31,9 +31,10 @@ IMAGE_ARCHIVE ?= target/brickfs-image.tar
 # PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables mkfs.erofs:erofs-utils mkfs.ext4:e2fsprogs
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs fio:fio git:git \
-  sqlite3:sqlite3 dbench:dbench stress-ng:stress-ng strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
-  xz:xz-utils zstd:zstd faketime:faketime dpkg-shlibdeps:dpkg-dev chromium:chromium python3:python3 \
-  mksquashfs:squashfs-tools bzip2:bzip2 debootstrap:debootstrap smbclient:smbclient nfs-ls:libnfs-utils rpmbuild:rpm
+  sqlite3:sqlite3 dbench:dbench strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
+  xz:xz-utils zstd:zstd faketime:faketime python3:python3 mksquashfs:squashfs-tools bzip2:bzip2
+SYSTEM_PACKAGES := stress-ng:stress-ng dpkg-shlibdeps:dpkg-dev chromium:chromium debootstrap:debootstrap \
+  smbclient:smbclient nfs-ls:libnfs-utils rpmbuild:rpm
 # The NFS and SMB servers, which are unpacked instead of installed.
 GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin
 # GlusterFS, whose bricks the adoption test takes over. It is unpacked too.
@@ -58,41 +59,50 @@ FUZZ_DIR := target/fuzz
 # The address sanitizer needs a nightly compiler; panics, hangs and hunger for memory are found without it.
 FUZZ_RUN = $(if $(shell rustup toolchain list 2>/dev/null | grep '^nightly-[a-z]'),rustup run nightly cargo fuzz run,$(CARGO) fuzz run --sanitizer none)
 TOOLS := target/tools
-# The commit of the previous release, which 'make upgrade-test' builds: 83c2627 is 0.3.0, 2a782fa is 0.2.0.
-PREVIOUS_RELEASE := 83c2627
-PREVIOUS_DIR := target/releases/$(PREVIOUS_RELEASE)
+# The commits of the releases that 'make upgrade-test' builds: a2e22de7 is 0.4.0, 83c2627 is 0.3.0, 2a782fa is 0.2.0.
+PREVIOUS_RELEASE := a2e22de7 83c2627
+RELEASE_CHECKS := soak-test upgrade-test kubernetes-test kernel-test
 # Has benchmarks alone, whose library takes long to build.
 NOT_TESTED := --exclude brickfs-benches
-# The simulator compiles the server again.
-NOT_RUN := $(NOT_TESTED) --exclude brickfs-sim
+# With an example among its targets, Cargo resolves the features as it does for tests, which then rebuild no dependency.
+BUILD := $(CARGO) build --workspace $(NOT_TESTED) --bins --example released_api
+OPTIMISED := --config .config/optimised.toml
 # Debian keeps the server's programs out of PATH, below a directory of their version.
-POSTGRESQL := $(TOOLS)/postgresql
-POSTGRESQL_PROGRAM := usr/lib/postgresql/*/bin/pg_amcheck
+POSTGRESQL := $(if $(wildcard /usr/lib/postgresql/*/bin/pg_amcheck),,$(TOOLS)/postgresql)
 
-.PHONY: help run-deps deps downloads tools nextest deb-tools rpm-tools fuzz-tools root build build-tests release try test check lint lint-scripts reference verify fix bench sim fuzz soak lifetime upgrade-test kubernetes-test image deb rpm install uninstall clean
+.PHONY: help run-deps deps system-deps downloads tools system-tools nextest deb-tools rpm-tools fuzz-tools root build \
+  build-optimised build-tests release try test test-system release-check $(RELEASE_CHECKS) check lint lint-scripts reference \
+  verify fix bench sim fuzz soak lifetime image deb rpm install uninstall clean
+# Only one apt-get can run at a time, and Cargo uses all cores by itself.
+.NOTPARALLEL:
 
 help:
 	@echo "make try       a playground: three nodes, four bricks, two replicas, mounted on /mnt/brickfs (as root)"
-	@echo "make build     build the programs for everyday use, into target/debug"
+	@echo "make build     build unoptimised programs into target/debug; 'make build-optimised' builds those of the tests"
 	@echo "make release   build the fully optimised programs, into target/release"
-	@echo "make test      run all tests with cargo-nextest (as root)"
-	@echo "  AREA=posix   only one area: $(notdir $(wildcard tests/tests/*)) unit"
-	@echo "  TEST=text    only the integration tests with this text in their name; unit tests if there is none"
+	@echo "make test      run the unit tests, the simulator, and tests with real processes in every area (as root)"
+	@echo "make test-system  run the other tests of CI: long fault tests, gateways, packages and the manual (as root)"
+	@echo "               With either command, these variables select among the tests of both:"
+	@echo "  CRATE=store  one crate's unit tests"
+	@echo "  AREA=posix   one area: $(notdir $(wildcard tests/tests/*)) unit"
+	@echo "  TEST=text    the tests with this text in their name"
 	@echo "               A test that this machine cannot run is skipped; with ALLOWED_SKIPS= it fails."
+	@echo "make release-check  run these four, which CI leaves out (as root):"
+	@echo "  make soak-test        each soak_ test once"
+	@echo "  make upgrade-test     build earlier releases from git history, and upgrade a cluster from each"
+	@echo "  make kubernetes-test  the image and the manifests under a real kubelet (needs micromamba and cgroup v1)"
+	@echo "  make kernel-test      a smoke test on Debian 12's own kernel, in qemu"
 	@echo "make check     lint, then run the unit tests, simulations and style checks that need no root"
 	@echo "make lint      check formatting, run clippy, and check the Python scripts with ruff and mypy"
 	@echo "make reference regenerate docs/reference.md from the programs' help"
-	@echo "make verify    lint, build the API documentation and test"
+	@echo "make verify    lint, build the API documentation, and run 'make test' and 'make test-system'"
 	@echo "make fix       apply formatting and clippy's suggestions"
 	@echo "make bench     run the speed_ tests on the release build, then the microbenchmarks (as root)"
 	@echo "make soak      run the tests at full length SOAK_ROUNDS (10) times, then the fuzzers; with AREA or TEST, only those tests"
 	@echo "make lifetime  run the lifetime test for LIFETIME_SECONDS (7,200) with a random seed (as root)"
-	@echo "make upgrade-test  build the previous release from git history and upgrade a cluster from it (as root)"
-	@echo "make kubernetes-test  run the image and the manifests under a real kubelet (as root; needs micromamba and cgroup v1)"
 	@echo "make sim       SIM_SEEDS (10,000) simulated histories of a whole volume, as many of one set, and the scripts at full length"
 	@echo "make fuzz      run each fuzzer for FUZZ_SECONDS (600)"
-	@echo "make deps      install the Debian packages that the tests need (as root; 'make test' does this)"
-	@echo "make tools     build pjdfstest, fsx, cargo-deb and, if it is missing, cargo-nextest into $(TOOLS) ('make test' does this)"
+	@echo "make tools     install what 'make test' needs; 'make system-tools' adds what 'make test-system' needs (as root)"
 	@echo "make deb       build the server, client and CLI packages for Debian into $(DEB_DIR)"
 	@echo "make rpm       build the same packages for Fedora and RHEL into $(RPM_DIR)"
 	@echo "make image     build the container image IMAGE for Kubernetes into $(IMAGE_ARCHIVE)"
@@ -107,45 +117,40 @@ find_missing = missing=""; for pair in $(1); do \
   command -v "$${pair%%:*}" >/dev/null 2>&1 || missing="$$missing $${pair\#*:}"; done
 APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-confold
 
+install_missing = [ -z "$$missing" ] || { \
+  [ "$$(id -u)" = 0 ] || { echo "missing packages:$$missing; run 'make $@' as root to install them" >&2; exit 1; }; \
+  echo "installing:$$missing"; apt-get update -qq && $(APT_INSTALL) $$missing; }
+
 # What 'make try' needs.
 run-deps:
-	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,$(RUN_PACKAGES)); \
-	[ -z "$$missing" ] || { echo "installing:$$missing"; apt-get update -qq && $(APT_INSTALL) $$missing; }
+	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,$(RUN_PACKAGES)); $(install_missing)
 
-# PostgreSQL is unpacked into target/tools, because its package would create a user, databases and a service on this
-# machine; only the libraries that it links to are installed. Debian's lxc starts a bridge with NAT on the host unless
-# /etc/default/lxc-net says otherwise, so that file is written first. The tests need a statically linked busybox.
+# Debian's lxc starts a bridge with NAT on the host unless /etc/default/lxc-net says otherwise, so that file is written
+# first. The tests need a statically linked busybox.
 deps:
 	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,$(RUN_PACKAGES) $(TEST_PACKAGES)); \
 	if ! command -v busybox >/dev/null || ldd "$$(command -v busybox)" >/dev/null 2>&1; then \
 	  missing="$$missing busybox-static"; \
 	fi; \
-	postgresql=""; \
-	ls /$(POSTGRESQL_PROGRAM) >/dev/null 2>&1 || ls $(POSTGRESQL)/$(POSTGRESQL_PROGRAM) >/dev/null 2>&1 || postgresql="postgresql"; \
-	if [ -z "$$missing$$postgresql" ]; then exit 0; fi; \
-	if [ "$$(id -u)" != 0 ]; then \
-	  echo "missing packages:$$missing $$postgresql; run 'make deps' as root to install them" >&2; exit 1; \
-	fi; \
-	apt-get update -qq || exit 1; \
-	if [ -n "$$postgresql" ]; then \
-	  server="$$(apt-cache depends postgresql | sed -n 's/.*Depends: \(postgresql-[0-9]*\)$$/\1/p')"; \
-	  postgresql="$$server $$(echo "$$server" | sed 's/-/-client-/')"; \
-	  missing="$$missing $$(apt-cache depends $$postgresql | sed -n 's/^ *Depends: \(lib.*\|tzdata\)$$/\1/p' | grep -v llvm | sort -u | \
-	    while read -r name; do dpkg -s "$$name" >/dev/null 2>&1 || printf ' %s' "$$name"; done)"; \
-	fi; \
-	if [ -n "$${missing# }" ]; then \
-	  echo "installing:$$missing"; \
-	  case "$$missing " in *" lxc "*) \
-	    [ -e /etc/default/lxc-net ] || echo 'USE_LXC_BRIDGE="false"' > /etc/default/lxc-net ;; esac; \
-	  $(APT_INSTALL) $$missing || exit 1; \
-	fi; \
-	if [ -n "$$postgresql" ]; then \
-	  echo "unpacking: $$postgresql (in $(POSTGRESQL))"; \
-	  rm -rf $(POSTGRESQL).new && mkdir -p $(POSTGRESQL).new && cd $(POSTGRESQL).new && \
-	  apt-get download -qq -o APT::Sandbox::User=root $$postgresql && \
-	  for package in *.deb; do dpkg-deb -x "$$package" . && rm "$$package" || exit 1; done && \
-	  cd - >/dev/null && mv $(POSTGRESQL).new $(POSTGRESQL); \
-	fi
+	case "$$(id -u):$$missing " in 0:*" lxc "*) \
+	  [ -e /etc/default/lxc-net ] || echo 'USE_LXC_BRIDGE="false"' > /etc/default/lxc-net ;; esac; \
+	$(install_missing)
+
+system-deps: deps
+	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,$(SYSTEM_PACKAGES)); $(install_missing)
+
+# PostgreSQL is unpacked, because its package would create a user, databases and a service on this machine. Only the
+# libraries that it links to are installed.
+$(TOOLS)/postgresql:
+	@echo "unpacking: PostgreSQL (in $@)"
+	@set -e; apt-get update -qq; \
+	version="$$(apt-cache depends postgresql | sed -n 's/.*Depends: postgresql-\([0-9]*\)$$/\1/p')"; \
+	packages="postgresql-$$version postgresql-client-$$version"; \
+	$(APT_INSTALL) --no-upgrade tzdata $$($(call libraries_of,$$packages) | grep -v llvm) >/dev/null; \
+	rm -rf $@.new; mkdir -p $@.new; cd $@.new; \
+	apt-get download -qq -o APT::Sandbox::User=root $$packages; \
+	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done
+	@mv $@.new $@
 
 # Builds what is missing of these, NAME:VERSION, into target/tools. They share a build directory, and only fsx, which
 # compares every byte that it reads, is optimised.
@@ -164,10 +169,13 @@ define install_tools
 	[ -z "$$built" ] || rm -rf $(TOOLS)/build
 endef
 
-# The tools that need no compiler.
-downloads: $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine $(TOOLS)/gateways $(TOOLS)/dovecot $(TOOLS)/glusterfs
+# The tools of 'make test-system' that need no compiler.
+downloads: system-deps $(POSTGRESQL) $(TOOLS)/bin/promtool $(TOOLS)/debian.tar $(TOOLS)/machine \
+  $(TOOLS)/gateways $(TOOLS)/dovecot $(TOOLS)/glusterfs
 
-tools: nextest deb-tools downloads
+system-tools: tools deb-tools downloads
+
+tools: deps nextest
 	$(call install_tools,pjdfstest:$(PJDFSTEST_VERSION) fsx:$(FSX_VERSION))
 
 nextest:
@@ -230,20 +238,42 @@ fuzz-tools:
 	$(call install_tools,cargo-fuzz:$(CARGO_FUZZ_VERSION))
 
 build:
-	$(CARGO) build --workspace $(NOT_RUN)
+	$(BUILD)
+
+build-optimised:
+	$(BUILD) $(OPTIMISED)
 
 build-tests:
-	$(CARGO) build --workspace $(NOT_TESTED) --bins --tests
+	$(BUILD) $(OPTIMISED) --tests
 
 release:
 	$(CARGO) build --release $(PROGRAMS)
 
+# Incremental state would only slow a first build down.
+try: export CARGO_INCREMENTAL ?= 0
 try: root run-deps build
 	target/debug/brickctl playground start --nodes 3 --bricks 4 --replica 2 --volume demo --mount /mnt/brickfs \
 	  --dir /var/tmp/brickfs-playground
 
-test: root deps tools
-	@tests/run.sh
+test: root $(if $(CRATE),deps nextest,tools)
+	@status=0; SUITE=main tests/run.sh || status=$$?; \
+	echo "'make test-system' runs the other tests of CI: long fault tests, gateways, packages and the manual."; \
+	echo "'make release-check' runs the soak, upgrade, Kubernetes and kernel tests."; \
+	exit $$status
+
+test-system: root system-tools
+	@SUITE=system tests/run.sh --profile system
+
+# Each part runs even if an earlier one has failed.
+release-check: root
+	@failed=""; for part in $(RELEASE_CHECKS); do $(MAKE) $$part || failed="$$failed $$part"; done; \
+	[ -z "$$failed" ] || { echo "these parts have failed:$$failed" >&2; exit 1; }
+
+soak-test: root system-tools
+	@SOAK=1 SUITE=soak tests/run.sh --profile soak
+
+kernel-test: root deps $(if $(INSTALL_FROM),,build-optimised)
+	tests/kernel/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/kernel
 
 check: lint nextest
 	@ALLOWED_SKIPS= tests/run.sh --profile check
@@ -265,14 +295,14 @@ reference:
 
 verify: lint
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items
-	$(MAKE) test
+	$(MAKE) test test-system
 
 fix:
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 
 # The microbenchmarks run even if a speed test has failed.
-bench: root deps tools release
+bench: root system-tools release
 	BRICKFS_PROGRAMS="$(CURDIR)/target/release" tests/run.sh --profile bench --run-ignored only; failed=$$?; \
 	$(CARGO) bench -p brickfs-benches --benches && exit $$failed
 
@@ -290,33 +320,36 @@ fuzz: fuzz-tools
 	    -print_final_stats=1 || exit 1; \
 	done
 
-soak: root deps tools
+soak: root system-tools
 	@for round in $$(seq 1 $(SOAK_ROUNDS)); do \
 	  echo "soak round $$round of $(SOAK_ROUNDS)"; \
 	  SOAK=1 tests/run.sh --profile soak || exit 1; \
 	done
 	$(if $(AREA)$(TEST),,$(MAKE) fuzz)
 
-lifetime: root deps tools
+lifetime: root tools
 	@SOAK=1 LIFETIME_SECONDS=$(LIFETIME_SECONDS) AREA=elastic TEST=random_operator_events tests/run.sh --no-capture
 
 # The example is built too, which shows that it uses only that release's API. Its list of types needs 0.3.0.
-$(PREVIOUS_DIR)/bin:
-	@git cat-file -e $(PREVIOUS_RELEASE) 2>/dev/null || \
-	  { echo "commit $(PREVIOUS_RELEASE) is missing: use a clone with the full history (git fetch --unshallow)" >&2; exit 1; }
-	mkdir -p $(PREVIOUS_DIR)/source $@.new
-	git archive $(PREVIOUS_RELEASE) | tar -x -C $(PREVIOUS_DIR)/source
-	rm -rf $(PREVIOUS_DIR)/source/client/examples
-	cp -r client/examples $(PREVIOUS_DIR)/source/client/
-	git merge-base --is-ancestor 83c2627 $(PREVIOUS_RELEASE) || : >$(PREVIOUS_DIR)/source/client/examples/released_api/types.rs
-	cd $(PREVIOUS_DIR)/source && CARGO_INCREMENTAL=0 $(CARGO) build --locked --target-dir target --workspace $(NOT_TESTED) \
+target/releases/%/bin:
+	@git cat-file -e $* 2>/dev/null || \
+	  { echo "commit $* is missing: use a clone with the full history (git fetch --unshallow)" >&2; exit 1; }
+	mkdir -p $(@D)/source $@.new
+	git archive $* | tar -x -C $(@D)/source
+	rm -rf $(@D)/source/client/examples
+	cp -r client/examples $(@D)/source/client/
+	git merge-base --is-ancestor 83c2627 $* || : >$(@D)/source/client/examples/released_api/types.rs
+	cd $(@D)/source && CARGO_INCREMENTAL=0 $(CARGO) build --locked --target-dir target --workspace $(NOT_TESTED) \
 	  --bins --example released_api
-	cp $(addprefix $(PREVIOUS_DIR)/source/target/debug/,$(BINARIES)) $@.new/
+	cp $(addprefix $(@D)/source/target/debug/,$(BINARIES)) $@.new/
 	mv $@.new $@
-	rm -rf $(PREVIOUS_DIR)/source
+	rm -rf $(@D)/source
 
-upgrade-test: root deps tools $(PREVIOUS_DIR)/bin
-	BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/$(PREVIOUS_DIR)/bin" AREA=replication TEST=the_previous_release_ tests/run.sh --profile upgrade
+upgrade-test: root tools $(PREVIOUS_RELEASE:%=target/releases/%/bin)
+	for release in $(PREVIOUS_RELEASE); do \
+	  BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/target/releases/$$release/bin" AREA=replication TEST=the_previous_release_ \
+	    tests/run.sh --profile upgrade || exit 1; \
+	done
 
 # Debian's containerd would start a service on this machine, so it is unpacked.
 $(TOOLS)/kubernetes:
@@ -329,9 +362,9 @@ $(TOOLS)/kubernetes:
 	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done
 	@mv $@.new $@
 
-kubernetes-test: root $(TOOLS)/kubernetes $(if $(INSTALL_FROM),,build)
+kubernetes-test: root $(TOOLS)/kubernetes $(if $(INSTALL_FROM),,build-optimised)
 	@export PATH="$$PATH:/usr/sbin:/sbin"; $(call find_missing,ip:iproute2 openssl:openssl pgrep:procps); \
-	[ -z "$$missing" ] || { echo "installing:$$missing"; apt-get update -qq && $(APT_INSTALL) $$missing; }
+	$(install_missing)
 	$(MAKE) image INSTALL_FROM="$(or $(INSTALL_FROM),target/debug)" IMAGE=localhost/brickfs:test IMAGE_ARCHIVE=target/kubernetes/image.tar
 	tests/kubernetes/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/kubernetes target/kubernetes/image.tar target/kubernetes/logs
 

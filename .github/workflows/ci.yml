@@ -1,16 +1,25 @@
-# Runs .ci/run on Debian 12. The tests need root, FUSE, loop devices and namespaces, so the container is privileged.
+# Runs .ci/run on Debian 12, and every night the parts of 'make release-check'. The Kubernetes test is left out, because
+# it needs version 1 control groups, which these runners lack.
+# The tests need root, FUSE, loop devices and namespaces, so the container is privileged.
 name: CI
 
 on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
+env:
+  ALLOWED_SKIPS: real-time scheduling|it needs Linux|/var/tmp is not on the root file system|cgroup/blkio
+
 jobs:
   test:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
@@ -28,5 +37,25 @@ jobs:
           apt-get install -y -qq python3-venv
           rustup component add clippy rustfmt
       - run: .ci/run
+
+  release-check:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [soak-test, upgrade-test, kernel-test]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 360
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init --volume /dev:/dev --volume /tmp --volume /var/tmp
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      # The checkout belongs to the runner's user, and the tests read its history as root.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: make ${{ matrix.part }}
         env:
-          ALLOWED_SKIPS: real-time scheduling|it needs Linux|/var/tmp is not on the root file system|cgroup/blkio
+          CARGO_INCREMENTAL: 0

@@ -74,7 +74,7 @@ def on_volume(args: argparse.Namespace, package: Path) -> Times:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--image", type=plain_path, default="target/tools/debian.tar", help="'make tools' builds it")
+    parser.add_argument("--image", type=plain_path, default="target/tools/debian.tar", help="see 'make system-tools'")
     parser.add_argument("--bin", type=plain_path, default="target/release", help="directory of the BrickFS programs")
     parser.add_argument("--rtt-us", type=int, default=500, help="round-trip time between the hosts")
     parser.add_argument("--rounds", type=int, default=3, help="medians are reported")

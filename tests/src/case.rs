@@ -45,7 +45,7 @@ pub fn long_case<F: FnOnce(&Case) -> anyhow::Result<()>>(
         return survey(needs, &file).unwrap_or_else(|error| panic!("{name}: cannot report to the survey: {error:#}"));
     }
     if let Some(why) = needs.iter().find_map(Need::what_lacks) {
-        panic!("{name} cannot run on this machine: {why} ('make deps' installs missing programs)");
+        panic!("{name} cannot run on this machine: {why} ('make system-tools' installs missing programs)");
     }
     if name.starts_with("speed_") {
         crate::polling::keep_default();

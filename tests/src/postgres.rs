@@ -25,7 +25,7 @@ jit = off
 autovacuum_naptime = 1s
 ";
 
-/// Where `make deps` unpacks the package.
+/// Where `make system-tools` unpacks the package.
 fn unpacked_dir() -> PathBuf {
     project_dir().join("target/tools/postgresql")
 }

@@ -19,7 +19,7 @@ fn boot(host: &Host, name: &str) -> anyhow::Result<String> {
 fn debian_boots_installs_a_package_and_moves_to_another_host() {
     case(LXC, |case| {
         let debian = project_dir().join("target/tools/debian.tar");
-        ensure!(debian.exists(), "{} is missing: 'make tools' builds it", debian.display());
+        ensure!(debian.exists(), "{} is missing: 'make system-tools' builds it", debian.display());
         let world = World::start(case, 1, "rw")?;
         let (alpha, beta) = (&world.alpha, &world.beta);
         let create = "brickctl image import debian \"$ARCHIVE\"; brickctl container create web --image debian";

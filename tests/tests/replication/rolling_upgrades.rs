@@ -53,6 +53,7 @@ impl Build {
                 match version.split_whitespace().nth(1) {
                     Some("0.2.0") => (2, 6),
                     Some("0.3.0") => (3, 7),
+                    Some("0.4.0") => (4, 8),
                     _ => bail!("add the versions of {} to this test", version.trim()),
                 }
             }

@@ -81,7 +81,7 @@ impl Hosts {
     /// Starts machines. Returns when `systemctl` works on them.
     pub fn power_on(&mut self, names: &[&'static str]) -> anyhow::Result<()> {
         let image = project_dir().join("target/tools/machine");
-        ensure!(image.exists(), "{} is missing: 'make tools' builds it", image.display());
+        ensure!(image.exists(), "{} is missing: 'make system-tools' builds it", image.display());
         for name in names {
             let mut command = self.in_network_of(name)?;
             command.arg(project_dir().join("tests/tests/project/manual/host.sh")).arg(&self.site).arg(name);

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds the root file system of the machines in host.sh: Debian, plus what the manual's commands and the packages need.
-# Usage: image.sh DEBIAN.TAR DIRECTORY. 'make tools' runs it.
+# Usage: image.sh DEBIAN.TAR DIRECTORY. 'make system-tools' runs it.
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" DEBIAN_FRONTEND=noninteractive LC_ALL=C
 root="$(realpath -m "$2.new")"
