@@ -6,7 +6,7 @@ use std::fs;
 
 const BRICK: &str = "server/src/brick/";
 /// Each of these folders may use only those before it.
-const LAYERS: [&str; 9] = ["records", "store", "jobs", "set", "volume", "lifecycle", "activity", "host", "session"];
+const LAYERS: [&str; 3] = ["activity", "host", "session"];
 /// The modules of `client` and of `mount`, in the same order.
 const CLIENT_LAYERS: &str = "clock task mistakes signals types write_behind away probe options calls routing session \
     connection grpc reconnect event_loop router permits stripes volume inode_search";
@@ -15,7 +15,7 @@ const MOUNT_LAYERS: &str = "cache consistency ledger promise prefetch tables ker
 const OUTSIDE_WORLD: [&str; 8] =
     ["Instant::now", ".elapsed()", "SystemTime", "std::thread", "std::fs", "std::env", "rustix", "fuser"];
 /// The files that translate between "send this again" and its code in the protocols.
-const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/src/brick/set/stop.rs", "client/src/calls/retry.rs"];
+const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/set/src/stop.rs", "client/src/calls/retry.rs"];
 
 /// The path and the code of each source file below a folder, without tests and comments.
 fn sources(folder: &str) -> anyhow::Result<Vec<(String, String)>> {
@@ -51,19 +51,18 @@ fn uses_below(root: &str, code: &str, depth: usize, layer: &str) -> bool {
     })
 }
 
-/// Whether a declaration can be visible outside `set`, if its module lies `depth` levels below `brick`.
-fn is_exported(line: &str, depth: usize) -> bool {
-    let is_internal = line.contains("pub(in crate::brick::set") || depth > 1 && line.contains("pub(super)");
-    line.trim_start().starts_with("pub") && !is_internal
+/// Whether a declaration can be visible outside its crate.
+fn is_exported(line: &str) -> bool {
+    line.trim_start().starts_with("pub ")
 }
 
 /// The exported functions that take the engine and return, or pass to a callback, a mutable reference. `BrickStore` is
 /// the read-only view of the store, and needs `&mut` for its caches.
-fn mutable_accessors(code: &str, depth: usize) -> Vec<&str> {
+fn mutable_accessors(code: &str) -> Vec<&str> {
     let (mut found, mut is_engine, mut rest) = (Vec::new(), false, code);
     while let Some((line, next)) = rest.split_once('\n') {
         is_engine = line == "impl SetEngine {" || is_engine && line != "}";
-        if is_exported(line, depth) && line.contains("fn ") {
+        if is_exported(line) && line.contains("fn ") {
             let signature = rest.split('{').next().unwrap_or_default().replace("&mut dyn BrickStore", "");
             let returns = signature.rsplit_once("->").is_some_and(|(_, result)| result.contains("mut "));
             let lends = ["Fn(&mut ", "FnMut(&mut ", "FnOnce(&mut "].iter().any(|it| signature.contains(it));
@@ -120,15 +119,12 @@ fn the_mount_has_no_clock_thread_or_system_call() -> anyhow::Result<()> {
 #[test]
 fn only_the_set_can_change_the_state_of_its_engine() -> anyhow::Result<()> {
     let (mut wrong, mut has_definition) = (Vec::new(), false);
-    for (name, code) in sources(BRICK)? {
+    for (name, code) in sources("server/set/")? {
         let fields = code.lines().skip_while(|line| *line != "pub struct SetEngine {").skip(1);
         let mut lines: Vec<&str> = fields.take_while(|line| *line != "}").collect();
         has_definition |= !lines.is_empty();
-        lines.retain(|line| is_exported(line, depth_of(&name)));
-        match name.contains("/set/") {
-            true => lines.extend(mutable_accessors(&code, depth_of(&name))),
-            false => lines.extend(code.lines().filter(|line| *line == "impl SetEngine {")),
-        }
+        lines.retain(|line| is_exported(line));
+        lines.extend(mutable_accessors(&code));
         wrong.extend(lines.iter().map(|line| format!("{name}: {}", line.trim())));
     }
     ensure!(has_definition, "the definition of SetEngine was not found");
@@ -159,6 +155,6 @@ fn violations_are_recognised() {
 pub fn lends(set: &mut SetEngine, edit: impl FnOnce(&mut Held)) {}
 pub fn unrelated(held: &mut Held) -> &mut Holding {}
 ";
-    let names: Vec<_> = mutable_accessors(code, 2).into_iter().filter_map(|line| words(line).nth(2)).collect();
+    let names: Vec<_> = mutable_accessors(code).into_iter().filter_map(|line| words(line).nth(2)).collect();
     assert_eq!(names, ["returns", "lends"]);
 }

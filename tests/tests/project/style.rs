@@ -13,45 +13,35 @@ const FILE_LINES_MAX: usize = 800;
 /// Directories that hold nothing of the project's own.
 const FOREIGN: [&str; 2] = ["target", ".git"];
 
-/// Crates of the project that each crate may use.
-const EDGES: &[(&str, &[&str])] = &[
-    ("brickfs-common", &[]),
-    ("brickfs-packaging", &[]),
-    ("brickfs-csi-proto", &[]),
-    ("brickfs-proto", &["brickfs-common"]),
-    ("brickfs-host", &["brickfs-common", "brickfs-proto"]),
-    ("brickfs-transport", &["brickfs-common", "brickfs-proto"]),
-    ("brickfs-client", &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport"]),
-    ("brickfs-mount", &["brickfs-common", "brickfs-client"]),
-    (
-        "brickfs-client-fuse",
-        &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-client", "brickfs-mount", "brickfs-packaging"],
-    ),
-    ("brickfs-server", &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport", "brickfs-packaging"]),
-    (
-        "brickfs-sim-server",
-        &["brickfs-common", "brickfs-proto", "brickfs-host", "brickfs-transport", "brickfs-packaging"],
-    ),
-    ("brickfs-sim", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-mount", "brickfs-sim-server"]),
-    ("brickfs-admin", &["brickfs-client", "brickfs-common", "brickfs-proto"]),
-    ("brickfs-containers", &["brickfs-admin", "brickfs-client", "brickfs-common"]),
-    ("brickfs-csi", &["brickfs-admin", "brickfs-client", "brickfs-common", "brickfs-csi-proto"]),
-    ("brickfs-mirror", &["brickfs-admin", "brickfs-client", "brickfs-common"]),
-    (
-        "brickfs-cli",
-        &[
-            "brickfs-admin",
-            "brickfs-client",
-            "brickfs-common",
-            "brickfs-containers",
-            "brickfs-csi",
-            "brickfs-mirror",
-            "brickfs-packaging",
-        ],
-    ),
+/// Crates of the project that each crate may use, without the prefix `brickfs-`.
+const EDGES: &[(&str, &str)] = &[
+    ("common", ""),
+    ("packaging", ""),
+    ("csi-proto", ""),
+    ("proto", "common"),
+    ("host", "common proto"),
+    ("transport", "common proto"),
+    ("client", "common proto host transport"),
+    ("mount", "common client"),
+    ("client-fuse", "common proto host client mount packaging"),
+    ("replication", "common"),
+    ("records", "common replication"),
+    ("store", "common host replication records"),
+    ("jobs", "common store"),
+    ("set", "common transport replication records store jobs"),
+    ("volume", "common host transport replication records store jobs set"),
+    ("lifecycle", "common replication records store jobs set volume"),
+    ("server", "common proto host transport packaging replication records store jobs set volume lifecycle"),
+    ("sim", "common proto client mount replication records store jobs set volume lifecycle"),
+    ("admin", "common proto client"),
+    ("containers", "common client admin"),
+    ("csi", "common client admin csi-proto"),
+    ("mirror", "common client admin"),
+    ("cli", "common client packaging admin containers csi mirror"),
     // What tests see of the product is its programs and its wire.
-    ("brickfs-tests", &["brickfs-common", "brickfs-proto", "brickfs-csi-proto"]),
-    ("brickfs-benches", &["brickfs-common", "brickfs-proto", "brickfs-client", "brickfs-server"]),
+    ("tests", "common proto csi-proto"),
+    ("test-features", "common client containers volume server"),
+    ("benches", "common proto client server"),
 ];
 
 /// Every file of the project with one of these extensions.
@@ -93,14 +83,14 @@ fn crates_use_only_the_crates_below_them() -> anyhow::Result<()> {
     let mut wrong = Vec::new();
     for package in metadata["packages"].as_array().context("no packages")? {
         let name = package["name"].as_str().context("no name")?;
-        let Some((_, allowed)) = EDGES.iter().find(|(known, _)| *known == name) else {
+        let Some((_, allowed)) = EDGES.iter().find(|(known, _)| Some(*known) == name.strip_prefix("brickfs-")) else {
             wrong.push(format!("{name} is not in the table of crates"));
             continue;
         };
         for dependency in package["dependencies"].as_array().context("no dependencies")? {
             let used = dependency["name"].as_str().context("no name")?;
             let is_ours = used.starts_with("brickfs-");
-            if is_ours && !allowed.contains(&used) {
+            if is_ours && !allowed.split(' ').any(|it| Some(it) == used.strip_prefix("brickfs-")) {
                 wrong.push(format!("{name} uses {used}"));
             }
             if !is_ours && dependency["path"].is_string() {
