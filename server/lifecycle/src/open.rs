@@ -153,6 +153,7 @@ impl Surroundings for Member {
     }
 }
 
+/// The time of day.
 pub fn now() -> Timestamp {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     Timestamp { sec: now.tv_sec, nsec: now.tv_nsec as u32 }

@@ -21,7 +21,7 @@ pub mod log;
 pub mod notes;
 pub mod posix;
 pub mod renew;
-pub mod requirements;
+mod requirements;
 #[cfg(any(test, feature = "simulated"))]
 pub mod sim;
 pub mod sled_db;

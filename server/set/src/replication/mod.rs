@@ -35,7 +35,7 @@ pub mod driver;
 pub mod durability;
 mod early;
 mod engine;
-pub mod failure;
+pub(crate) mod failure;
 pub mod flush;
 mod flushes;
 pub mod granted;

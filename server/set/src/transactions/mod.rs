@@ -10,7 +10,7 @@
 
 pub mod coordinator;
 pub mod handover;
-pub mod held;
+pub(crate) mod held;
 pub mod outcome;
 pub mod participant;
 pub mod power_loss;

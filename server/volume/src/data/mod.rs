@@ -8,10 +8,10 @@
 //! | `throttle` | delays the replies to writes while a disk is behind |
 //! | `gaps`, `disks` | free space: ENOSPC and statfs |
 
-pub mod disks;
-pub mod file_io;
+pub(crate) mod disks;
+pub(crate) mod file_io;
 pub mod fsync;
-pub mod gaps;
-pub mod ranges;
-pub mod throttle;
-pub mod truncation;
+pub(crate) mod gaps;
+pub(crate) mod ranges;
+pub(crate) mod throttle;
+pub(crate) mod truncation;

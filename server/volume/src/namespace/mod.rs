@@ -12,18 +12,18 @@
 //! | `directories`, `inheritance` | the copies of a directory on other sets |
 //! | `permissions`, `acl_rights` | permission checks for clients whose root is squashed |
 
-pub mod acl_rights;
-pub mod attrs;
-pub mod directories;
-pub mod file_handles;
-pub mod inheritance;
-pub mod link;
-pub mod listing;
+pub(crate) mod acl_rights;
+pub(crate) mod attrs;
+pub(crate) mod directories;
+pub(crate) mod file_handles;
+pub(crate) mod inheritance;
+pub(crate) mod link;
+pub(crate) mod listing;
 pub mod lookup;
-pub mod make;
+pub(crate) mod make;
 pub mod permissions;
-pub mod prefetch;
-pub mod remove;
-pub mod rename;
-pub mod transaction;
-pub mod unnamed;
+pub(crate) mod prefetch;
+pub(crate) mod remove;
+pub(crate) mod rename;
+pub(crate) mod transaction;
+pub(crate) mod unnamed;

@@ -15,7 +15,7 @@
 //! If a rule of the set delays a request or its change, the request is parked in the set's queue (`set::admission`). It
 //! starts again at `admit` when it has its turn. A read for a backup takes the shorter path of `backup_reads`.
 
-pub mod admission;
+pub(crate) mod admission;
 mod backup_reads;
 mod operations;
 mod recalls;

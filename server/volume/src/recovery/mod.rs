@@ -10,13 +10,13 @@
 //! | `lost_copies` | corrects the link counts of directories whose copies were lost |
 //! | `pending_scan`, `scan_schedule` | whether and when that scan runs |
 
-pub mod lost_and_found;
-pub mod lost_copies;
+pub(crate) mod lost_and_found;
+pub(crate) mod lost_copies;
 pub mod outbox;
 pub mod pending_scan;
 pub mod replay;
-pub mod scan;
+pub(crate) mod scan;
 pub mod scan_job;
 pub mod scan_pass;
-pub mod scan_schedule;
+pub(crate) mod scan_schedule;
 pub mod transactions;

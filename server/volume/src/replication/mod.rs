@@ -7,7 +7,7 @@
 //! | `damaged_reads` | lets a request wait for the repair of the data that it reads |
 //! | `leaseless_reads` | reads while the only voter is unreachable |
 
-pub mod damaged_reads;
+pub(crate) mod damaged_reads;
 pub mod driver;
 pub mod leaseless_reads;
-pub mod read_check;
+pub(crate) mod read_check;

@@ -1,7 +1,7 @@
 //! A request, its states and its results: what the pipeline shares with the operations that it calls.
 
 mod outcome;
-pub mod running;
+pub(crate) mod running;
 
 use crate::Volume;
 use brickfs_common::fop::{CallHeader, Fop};

@@ -124,7 +124,7 @@ pub struct Clients {
 
 impl Clients {
     /// No clients.
-    pub fn new() -> Clients {
+    pub(crate) fn new() -> Clients {
         Clients {
             lost_writes: LostWrites::default(),
             leases: Leases::default(),

@@ -30,7 +30,7 @@ mod data;
 pub(super) mod digest;
 mod entry;
 pub(super) mod handover;
-pub mod look;
+pub(crate) mod look;
 mod object;
 pub(super) mod offer;
 mod place;
