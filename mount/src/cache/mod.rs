@@ -30,7 +30,6 @@ mod replies;
 mod tests;
 
 pub use answers::reply_from_attr;
-pub use backup_reads::BackupRead;
 pub use replies::{FILE_BYTES_MAX, Ticket, changed_names};
 
 use bounded::Bounded;

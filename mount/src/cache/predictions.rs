@@ -8,11 +8,6 @@ use brickfs_common::name::Name;
 use std::time::Instant;
 
 impl Cache {
-    /// A directory's predicted attributes. They end with its lease.
-    pub fn prediction(&self, directory: Gfid, now: Instant) -> Option<&Attr> {
-        self.leased(directory, now)?.0.predicted.as_deref()
-    }
-
     /// Answers lookups of a leased directory and requests for its attributes with these, even while it is being changed.
     pub fn predict(&mut self, attr: Attr) {
         self.objects.update(attr.gfid, |object| object.predicted = Some(Box::new(attr)));
