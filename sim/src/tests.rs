@@ -103,107 +103,110 @@ fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
 }
 
 /// Requires that one of the seeds passes, and ends in a finding that contains `symptom` when it is run with a bug.
-fn assert_shown(mut seeds: impl Iterator<Item = u64>, run_with_bug: impl Fn(u64) -> Report, symptom: &str) {
+///
+/// `known` showed it last, and is tried first. Any change to a message can alter its history, and then the search goes on.
+fn assert_shown(known: u64, seeds: impl Iterator<Item = u64>, run_with_bug: impl Fn(u64) -> Report, symptom: &str) {
+    let mut seeds = std::iter::once(known).chain(seeds);
     let seed = seeds.find(|seed| run_with_bug(*seed).findings.iter().any(|finding| finding.contains(symptom)));
     let seed = seed.unwrap_or_else(|| panic!("no seed shows '{symptom}'"));
     eprintln!("seed {seed} shows '{symptom}'");
     assert_eq!(run(seed).findings, Vec::<String>::new(), "seed {seed} fails without the bug too");
 }
 
-fn assert_found(mistake: Mistake, symptom: &str) {
+fn assert_found(mistake: Mistake, known: u64, symptom: &str) {
     let needs_replicas = mistake != Mistake::RedoTrustsAppend;
     let mut seeds: Vec<u64> =
         (0..SEARCHED_SEEDS).filter(|seed| (Scenario::of(*seed).replicas > 1) == needs_replicas).collect();
     seeds.sort_by_key(|seed| !is_promising(&Scenario::of(*seed), mistake));
-    assert_shown(seeds.into_iter(), |seed| mistake.during(|| run(seed)), symptom);
+    assert_shown(known, seeds.into_iter(), |seed| mistake.during(|| run(seed)), symptom);
 }
 
-fn assert_found_in_client(mistake: ClientMistake, symptom: &str) {
+fn assert_found_in_client(mistake: ClientMistake, known: u64, symptom: &str) {
     let needs_blackout = mistake == ClientMistake::HidesPowerLoss;
     let seeds =
         (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).faults.contains(&Fault::Blackout) == needs_blackout);
-    assert_shown(seeds, |seed| mistake.during(|| run(seed)), symptom);
+    assert_shown(known, seeds, |seed| mistake.during(|| run(seed)), symptom);
 }
 
 #[test]
 fn an_fsync_that_skips_queued_writes_is_found() {
-    assert_found_in_client(ClientMistake::FsyncSkipsWrites, "a sync has succeeded without its data");
+    assert_found_in_client(ClientMistake::FsyncSkipsWrites, 0, "a sync has succeeded without its data");
 }
 
 #[test]
 fn a_resend_under_a_new_number_is_found() {
-    assert_found_in_client(ClientMistake::RenumbersResends, "did not run exactly once");
+    assert_found_in_client(ClientMistake::RenumbersResends, 3, "did not run exactly once");
 }
 
 #[test]
 fn an_unreported_power_loss_is_found() {
-    assert_found_in_client(ClientMistake::HidesPowerLoss, "a sync has succeeded without its data");
+    assert_found_in_client(ClientMistake::HidesPowerLoss, 120, "a sync has succeeded without its data");
 }
 
 #[test]
 fn a_recall_that_is_acknowledged_without_dropping_the_entry_is_found() {
-    assert_found_in_client(ClientMistake::IgnoresRecalls, "the coherent mount is stale");
+    assert_found_in_client(ClientMistake::IgnoresRecalls, 0, "the coherent mount is stale");
 }
 
 #[test]
 fn mistakes_with_queued_changes_are_found() {
     let seeds =
         || (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).has_writeback && !Scenario::of(*seed).loses_power());
-    for (mistake, symptom) in [
-        (ClientMistake::ReturnsPermitEarly, "another client misses"),
-        (ClientMistake::FsyncSkipsBacklog, "a sync has succeeded without the queued"),
+    for (mistake, known, symptom) in [
+        (ClientMistake::ReturnsPermitEarly, 7, "another client misses"),
+        (ClientMistake::FsyncSkipsBacklog, 21, "a sync has succeeded without the queued"),
     ] {
-        assert_shown(seeds(), |seed| mistake.during(|| run(seed)), symptom);
+        assert_shown(known, seeds(), |seed| mistake.during(|| run(seed)), symptom);
     }
 }
 
 #[test]
-fn soak_a_reply_before_the_backups_have_the_effect_is_found() {
-    assert_found(Mistake::RepliesEarly, "acknowledged data is lost");
+fn a_reply_before_the_backups_have_the_effect_is_found() {
+    assert_found(Mistake::RepliesEarly, 32, "acknowledged data is lost");
 }
 
 #[test]
 fn a_backup_that_drops_results_is_found() {
-    assert_found(Mistake::BackupDropsResult, "did not run exactly once");
+    assert_found(Mistake::BackupDropsResult, 6, "did not run exactly once");
 }
 
 #[test]
 fn a_backup_that_drops_data_is_found() {
-    assert_found(Mistake::BackupDropsData, "differ on node");
+    assert_found(Mistake::BackupDropsData, 0, "differ on node");
 }
 
 #[test]
 fn a_new_primary_that_ignores_transactions_is_found() {
-    assert_found(Mistake::SkipsTransactions, "does not come to rest");
+    assert_found(Mistake::SkipsTransactions, 1, "does not come to rest");
 }
 
 #[test]
 fn a_redo_that_trusts_an_interrupted_append_is_found() {
-    assert_found(Mistake::RedoTrustsAppend, "did not run exactly once");
+    assert_found(Mistake::RedoTrustsAppend, 273, "did not run exactly once");
 }
 
 #[test]
 fn an_fsync_that_syncs_nothing_is_found() {
-    assert_found(Mistake::SkipsSync, "synced data is lost");
+    assert_found(Mistake::SkipsSync, 46, "synced data is lost");
 }
 
 #[test]
 fn a_write_that_recalls_no_lease_is_found() {
-    assert_found(Mistake::WriteRecallsNothing, "the coherent mount is stale");
-    assert_found(Mistake::WriteRecallsNothing, "the loose mount is stale");
+    assert_found(Mistake::WriteRecallsNothing, 3, "the coherent mount is stale");
+    assert_found(Mistake::WriteRecallsNothing, 3, "the loose mount is stale");
 }
 
 #[test]
 fn a_backup_that_serves_any_version_is_found() {
-    assert_found(Mistake::BackupServesAnyVersion, "Overwritten in");
+    assert_found(Mistake::BackupServesAnyVersion, 1, "Overwritten in");
 }
 
 #[test]
 fn a_transaction_that_recalls_no_lease_is_found() {
-    assert_found(Mistake::PrepareRecallsNothing, "mount is stale");
+    assert_found(Mistake::PrepareRecallsNothing, 0, "mount is stale");
 }
 
 #[test]
 fn a_set_that_resumes_during_the_cut_of_a_snapshot_is_found() {
-    assert_found(Mistake::ResumesEarly, "which are no prefix");
+    assert_found(Mistake::ResumesEarly, 10, "which are no prefix");
 }
