@@ -233,7 +233,7 @@ impl EffectLog {
         self.write(self.current, &buffer, self.end)?;
         self.end += u64::from(length) + 8;
         #[cfg(any(test, feature = "simulated"))]
-        {
+        if crate::sim::switch::is_on() {
             tracing::debug!("logs {effect:?}");
             self.record_limit.0 += 1;
         }

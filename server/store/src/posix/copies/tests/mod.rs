@@ -196,7 +196,7 @@ fn a_member_is_made_equal_by_the_keys_of_what_differs() {
     let seeds = env_number("BRICKFS_COPIES_SEEDS").unwrap_or(SEEDS);
     let run = |thread| {
         for seed in (thread..seeds).step_by(THREADS as usize) {
-            let replay = format!("BRICKFS_COPIES_SEED={seed} cargo test -p brickfs-server copies::tests::a_member");
+            let replay = format!("BRICKFS_COPIES_SEED={seed} cargo test -p brickfs-store copies::tests::a_member");
             assert!(ends_well(seed, |_| false), "replay: {replay}");
         }
     };
