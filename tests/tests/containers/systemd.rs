@@ -4,9 +4,12 @@ use crate::hosts::{Host, LXC, WITHIN, World, must_print};
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::needs::Need;
 use brickfs_tests::process::Process;
-use brickfs_tests::run::{project_dir, run};
+use brickfs_tests::run::run;
 use rustix::process::Signal;
+
+const DEBIAN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/debian.tar");
 
 fn boot(host: &Host, name: &str) -> anyhow::Result<String> {
     host.sh(&format!("brickctl container start {name}"))?.ok()?;
@@ -17,13 +20,11 @@ fn boot(host: &Host, name: &str) -> anyhow::Result<String> {
 
 #[test]
 fn debian_boots_installs_a_package_and_moves_to_another_host() {
-    case(LXC, |case| {
-        let debian = project_dir().join("target/tools/debian.tar");
-        ensure!(debian.exists(), "{} is missing: 'make system-tools' builds it", debian.display());
+    case(&[LXC, &[Need::Path(DEBIAN)]].concat(), |case| {
         let world = World::start(case, 1, "rw")?;
         let (alpha, beta) = (&world.alpha, &world.beta);
         let create = "brickctl image import debian \"$ARCHIVE\"; brickctl container create web --image debian";
-        run(alpha.command(create)?.env("ARCHIVE", debian))?.ok()?;
+        run(alpha.command(create)?.env("ARCHIVE", DEBIAN))?.ok()?;
         let id = boot(alpha, "web")?;
         let install = "export PATH=/usr/sbin:/usr/bin:/sbin:/bin; dpkg -i /root/*.deb; touch /usr/bin/su";
         alpha.inside("web", install)?.ok()?;

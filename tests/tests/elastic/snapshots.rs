@@ -77,7 +77,7 @@ fn snapshot_pgbench(kind: Kind, scale: u32, transactions: u64) {
 }
 
 #[test]
-fn a_small_database_under_pgbench_is_snapshotted_on_xfs() {
+fn postgresql_with_a_small_database_is_snapshotted_on_xfs() {
     snapshot_pgbench(Kind::Xfs, 1, 50);
 }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 pub const NAMES: [&str; 6] = ["node1", "node2", "node3", "node4", "client1", "far1"];
 pub const NEEDS: &[Need] = &[
+    Need::Path(concat!(env!("CARGO_MANIFEST_DIR"), "/../target/tools/machine")),
     Need::Root,
     Need::Fuse,
     Need::Loop,
