@@ -277,6 +277,7 @@ fn three_nodes_lift_a_limit_to_protocol_3_with_a_rollback_under_load() {
 
 #[test]
 fn the_previous_release_is_upgraded_with_a_rollback_under_load() {
+    brickfs_tests::polling::keep_default();
     case(MOUNT, |case| {
         let volume = upgrade_with_a_rollback(case, Build::PreviousRelease, 3, check_previous_brickctl)?;
         previous_brickctl(&volume.nodes, &["volume", "heal", VOLUME, "check"]).map(drop)
