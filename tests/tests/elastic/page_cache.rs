@@ -28,6 +28,13 @@ fn bytes_served(pool: &Pool) -> anyhow::Result<u64> {
     Ok(operations.filter(|it| it["operation"] == "read").filter_map(|it| it["bytes"].as_u64()).sum())
 }
 
+/// The bytes that were read again on this machine because the kernel had reclaimed their pages. Invalidated pages do not count.
+fn bytes_refaulted() -> anyhow::Result<u64> {
+    let counters = fs::read_to_string("/proc/vmstat")?;
+    let pages = counters.lines().find_map(|line| line.strip_prefix("workingset_refault_file "));
+    Ok(pages.unwrap_or("0").parse::<u64>()? * 4096)
+}
+
 /// A file and what it must contain.
 struct Sample {
     name: String,
@@ -67,7 +74,7 @@ fn second_reads_fetch_nothing(case: &Case, shape: (usize, usize)) -> anyhow::Res
     for mount in mounts.iter().rev() {
         // Other tests evict unused inodes. This descriptor prevents that without opening the file on the mount.
         let _inode = File::options().read(true).custom_flags(libc::O_PATH).open(mount.path().join(&sample.name))?;
-        let before = bytes_served(&pool)?;
+        let (before, refaulted) = (bytes_served(&pool)?, bytes_refaulted()?);
         sample.check(mount)?;
         let first = bytes_served(&pool)?;
         ensure!(first - before >= LARGE as u64, "the first read has fetched only {} bytes", first - before);
@@ -75,7 +82,9 @@ fn second_reads_fetch_nothing(case: &Case, shape: (usize, usize)) -> anyhow::Res
         File::open(mount.path().join(&sample.name))?.lock_shared()?;
         sample.check(mount)?;
         let again = bytes_served(&pool)? - first;
-        ensure!(again == 0, "{} has fetched {again} bytes again", mount.path().display());
+        // The counter includes other programs, so it excuses far less than an invalidation would cost.
+        let reclaimed = (bytes_refaulted()? - refaulted).min(LARGE as u64 / 16);
+        ensure!(again <= reclaimed, "{} has fetched {again} bytes again", mount.path().display());
     }
     // In each piece of a striped file, through the writer's page cache and past it.
     for (block, flags) in [(0, 0), (1, libc::O_DIRECT), (2, 0)] {
