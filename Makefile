@@ -71,7 +71,7 @@ OPTIMISED := --config .config/optimised.toml
 POSTGRESQL := $(if $(wildcard /usr/lib/postgresql/*/bin/pg_amcheck),,$(TOOLS)/postgresql)
 
 .PHONY: help run-deps deps system-deps downloads tools system-tools nextest deb-tools rpm-tools fuzz-tools root build \
-  build-optimised build-tests release try test test-system release-check $(RELEASE_CHECKS) check lint lint-scripts reference \
+  build-optimised release try test test-system release-check $(RELEASE_CHECKS) check lint lint-scripts reference \
   verify fix bench sim fuzz soak lifetime image deb rpm install uninstall clean
 # Only one apt-get can run at a time, and Cargo uses all cores by itself.
 .NOTPARALLEL:
@@ -243,14 +243,9 @@ build:
 build-optimised:
 	$(BUILD) $(OPTIMISED)
 
-build-tests:
-	$(BUILD) $(OPTIMISED) --tests
-
 release:
 	$(CARGO) build --release $(PROGRAMS)
 
-# Incremental state would only slow a first build down.
-try: export CARGO_INCREMENTAL ?= 0
 try: root run-deps build
 	target/debug/brickctl playground start --nodes 3 --bricks 4 --replica 2 --volume demo --mount /mnt/brickfs \
 	  --dir /var/tmp/brickfs-playground
@@ -270,7 +265,7 @@ release-check: root
 	[ -z "$$failed" ] || { echo "these parts have failed:$$failed" >&2; exit 1; }
 
 soak-test: root system-tools
-	@SOAK=1 SUITE=soak tests/run.sh --profile soak
+	@SOAK=1 SUITE=soak TEST="$(or $(TEST),soak_)" tests/run.sh --profile soak
 
 kernel-test: root deps $(if $(INSTALL_FROM),,build-optimised)
 	tests/kernel/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/kernel
@@ -303,7 +298,8 @@ fix:
 
 # The microbenchmarks run even if a speed test has failed.
 bench: root system-tools release
-	BRICKFS_PROGRAMS="$(CURDIR)/target/release" tests/run.sh --profile bench --run-ignored only; failed=$$?; \
+	BRICKFS_PROGRAMS="$(CURDIR)/target/release" OPTIMISE=1 TEST="$(or $(TEST),speed_)" \
+	  tests/run.sh --profile bench --run-ignored only; failed=$$?; \
 	$(CARGO) bench -p brickfs-benches --benches && exit $$failed
 
 sim:

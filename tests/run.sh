@@ -11,11 +11,11 @@ refuse() {
   exit 2
 }
 
-# Prints "NAME DIRECTORY" for each crate that has unit tests.
+# Prints "NAME DIRECTORY" for each crate that has unit tests. Those of the harness run with the integration tests.
 list_crates() {
   local source
   for source in */src */*/src; do
-    grep -rqF '#[test]' "$source" || continue
+    [ "$source" != tests/src ] && grep -rqF '#[test]' "$source" || continue
     sed -n "s|^name = \"brickfs-\(.*\)\"|\1 $source|p" "${source%/src}/Cargo.toml"
   done
 }
@@ -29,7 +29,8 @@ may_have_test() {
   done
 }
 
-crates=() areas=()
+# The crates whose unit tests run, and the targets in tests/ that run.
+crates=() targets=()
 if [ -n "$crate" ]; then
   [ -z "$area" ] || refuse "CRATE selects unit tests and AREA integration tests: give only one of them"
   crates=("${crate#brickfs-}")
@@ -39,30 +40,20 @@ elif [ "$area" = unit ]; then
   mapfile -t crates < <(list_crates | cut -d' ' -f1)
 elif [ -n "$area" ]; then
   [ -f "tests/tests/$area/main.rs" ] || refuse "there is no test area '$area': choose one of" $(ls tests/tests) unit
-  areas=("$area")
+  targets=("--test=$area")
 elif [ -n "$name" ]; then
   for source in tests/tests/*; do
-    if may_have_test "$source"; then areas+=("${source##*/}"); fi
+    if may_have_test "$source"; then targets+=("--test=${source##*/}"); fi
   done
+  if may_have_test tests/src; then targets+=(--lib); fi
   while read -r candidate source; do
     if may_have_test "$source"; then crates+=("$candidate"); fi
   done < <(list_crates)
 fi
-
-# Every selection resolves the same features; otherwise cargo compiles the dependencies again.
-packages=(--workspace --exclude brickfs-benches) targets=(--tests) optimise=1 needs_programs=1
-if [ ${#crates[@]} = 0 ] && [ ${#areas[@]} != 0 ]; then
-  targets=("${areas[@]/#/--test=}")
-elif [ ${#crates[@]} != 0 ] && [ ${#areas[@]} = 0 ]; then
-  packages=(--package=brickfs-test-features "${crates[@]/#/--package=brickfs-}") needs_programs=""
-  # Only simulations run for longer than it takes to optimise them.
-  [[ " ${crates[*]} " =~ \ (sim|replication)\  ]] || optimise=0
+if [ -z "${crates[*]}${targets[*]}" ]; then
+  targets=(--tests)
+  [ "$suite:$name" = system: ] || mapfile -t crates < <(list_crates | cut -d' ' -f1)
 fi
-case "${OPTIMISE:-$optimise}" in
-  0) ;;
-  1) packages+=(--config "$PWD/.config/optimised.toml") ;;
-  *) refuse "OPTIMISE must be 0 or 1" ;;
-esac
 
 system="$(grep -v '^#' .config/system-tests)"
 case "$suite:$crate$area$name" in
@@ -72,35 +63,75 @@ case "$suite:$crate$area$name" in
   *) filter="all()" ;;
 esac
 
-nextest() {
-  cargo-nextest nextest "$1" "${packages[@]}" "${targets[@]}" ${name:+"$name"} "${@:2}"
+optimised=(--config "$PWD/.config/optimised.toml")
+case "${OPTIMISE:=auto}" in
+  0) optimised=() ;;
+  1 | auto) ;;
+  *) refuse "OPTIMISE must be 0 or 1" ;;
+esac
+
+# Among the unit tests, only the simulations run for longer than it takes to optimise them.
+plain_packages=() optimised_packages=()
+for candidate in "${crates[@]}"; do
+  case "$OPTIMISE:$candidate" in
+    1:* | auto:sim | auto:replication) optimised_packages+=("--package=brickfs-$candidate") ;;
+    *) plain_packages+=("--package=brickfs-$candidate") ;;
+  esac
+done
+
+# Selecting brickfs-test-features gives every build the same features; otherwise cargo compiles the dependencies again.
+options=(--package=brickfs-test-features "$@" ${name:+"$name"})
+NO_TESTS=4
+has_run="" failed=""
+
+# run_stage TITLE ARGUMENTS...: runs tests. Later stages run even if this one fails.
+run_stage() {
+  local status=0
+  echo "Running the $1"
+  cargo-nextest nextest run "${options[@]}" "${@:2}" -E "$filter" || status=$?
+  [ $status != $NO_TESTS ] || return 0
+  has_run=1
+  [ $status = 0 ] || failed+="${failed:+, }$1"
+  # nextest exits with 100 if tests have failed. Anything else, such as a compiler error, would only be repeated.
+  [ $status = 0 ] || [ $status = 100 ] || exit $status
 }
-
-# Cargo resolves the programs' features as it does the tests' only if one command builds both.
-[ -z "$needs_programs" ] || "$cargo" build "${packages[@]}" --bins "${targets[@]}"
-
-# nextest does not run doctests.
-[ "$suite:$crate$area$name" != main: ] || "$cargo" test "${packages[@]}" --doc --quiet
 
 # A running test cannot report itself as skipped. So each integration test is first asked what this machine lacks for
 # it (tests/src/needs.rs), and those that lack something are filtered out, which nextest counts as skipped.
 # ALLOWED_SKIPS is a regular expression for the reasons that excuse a test. Any other test runs, and fails with its reason.
-allowed_skips="${ALLOWED_SKIPS-.}"
-survey="$(mktemp)"
-trap 'rm -f "$survey"' EXIT
-if [ -n "$needs_programs" ] && [ -n "$allowed_skips" ]; then
+skip_impossible_tests() {
+  local allowed_skips="${ALLOWED_SKIPS-.}" binary test reason
+  [ -n "$allowed_skips" ] || return 0
+  survey="$(mktemp)"
+  trap 'rm -f "$survey"' EXIT
   # Its failures are left to the real run to report.
-  BRICKFS_SURVEY="$survey" nextest run "$@" -E "kind(test) & $filter" >/dev/null 2>&1 || true
-fi
-while read -r binary test reason; do
-  [[ $reason =~ $allowed_skips ]] || continue
-  echo "SKIP $test: $reason"
-  filter+=" - (binary_id(=$binary) & test(=$test))"
-done <"$survey"
+  BRICKFS_SURVEY="$survey" cargo-nextest nextest run "${options[@]}" "$@" -E "$filter" >/dev/null 2>&1 || true
+  while read -r binary test reason; do
+    [[ $reason =~ $allowed_skips ]] || continue
+    echo "SKIP $test: $reason"
+    filter+=" - (binary_id(=$binary) & test(=$test))"
+  done <"$survey"
+}
 
-# The tests that run without root need no isolation.
-if [ "$EUID" = 0 ] && ! unshare --mount --net true 2>/dev/null; then
-  echo "cannot create namespaces to isolate the tests: running one test at a time"
-  export NEXTEST_TEST_THREADS=1
+# Ctrl-C ends the whole run, not only one stage.
+trap 'exit 130' INT
+workspace=(--workspace --exclude brickfs-benches)
+[ -z "${plain_packages[*]}" ] || run_stage "unit tests" "${plain_packages[@]}" --tests
+[ -z "${optimised_packages[*]}" ] || run_stage "optimised unit tests" "${optimised[@]}" "${optimised_packages[@]}" --tests
+if [ -n "${targets[*]}" ]; then
+  integration=("${optimised[@]}" --package=brickfs-tests "${targets[@]}")
+  "$cargo" build "${optimised[@]}" "${workspace[@]}" --bins --example released_api
+  "$cargo" build --package=brickfs-test-features "${integration[@]}"
+  # nextest does not run doctests.
+  [ "$suite:$crate$area$name" != main: ] || "$cargo" test "${optimised[@]}" "${workspace[@]}" --doc --quiet
+  skip_impossible_tests "${integration[@]}"
+  # The tests that run without root need no isolation.
+  if [ "$EUID" = 0 ] && ! unshare --mount --net true 2>/dev/null; then
+    echo "cannot create namespaces to isolate the tests: running one test at a time"
+    export NEXTEST_TEST_THREADS=1
+  fi
+  run_stage "integration tests" "${integration[@]}"
 fi
-nextest run "$@" -E "$filter"
+
+[ -n "$has_run" ] || refuse "no test has run: check TEST and any SKIP lines above; soak_ tests need 'make soak-test'"
+[ -z "$failed" ] || { echo "FAILED: $failed" >&2; exit 1; }
