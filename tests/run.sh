@@ -89,7 +89,8 @@ run_stage() {
   local status=0
   echo "Running the $1"
   cargo-nextest nextest run "${options[@]}" "${@:2}" -E "$filter" || status=$?
-  [ $status != $NO_TESTS ] || return 0
+  # Only a name may leave a stage empty. Otherwise a filter is wrong.
+  [ $status != $NO_TESTS ] || [ -z "$name" ] || return 0
   has_run=1
   [ $status = 0 ] || failed+="${failed:+, }$1"
   # nextest exits with 100 if tests have failed. Anything else, such as a compiler error, would only be repeated.
