@@ -121,7 +121,7 @@ workspace=(--workspace --exclude brickfs-benches)
 [ -z "${optimised_packages[*]}" ] || run_stage "optimised unit tests" "${optimised[@]}" "${optimised_packages[@]}" --tests
 if [ -n "${targets[*]}" ]; then
   integration=("${optimised[@]}" --package=brickfs-tests "${targets[@]}")
-  "$cargo" build "${optimised[@]}" "${workspace[@]}" --bins --example released_api
+  "$cargo" build "${optimised[@]}" "${workspace[@]}" --bins --example clean_up
   "$cargo" build --package=brickfs-test-features "${integration[@]}"
   # nextest does not run doctests.
   [ "$suite:$crate$area$name" != main: ] || "$cargo" test "${optimised[@]}" "${workspace[@]}" --doc --quiet
@@ -131,6 +131,7 @@ if [ -n "${targets[*]}" ]; then
     echo "cannot create namespaces to isolate the tests: running one test at a time"
     export NEXTEST_TEST_THREADS=1
   fi
+  trap '"${CARGO_TARGET_DIR:-target}/debug/examples/clean_up"; exit 130' INT
   run_stage "integration tests" "${integration[@]}"
 fi
 
