@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Between nodes.
-pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 4 };
+pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 5 };
 /// Between `brickctl` and `brickd`.
 pub const ADMIN_VERSIONS: Versions = Versions { min: 1, max: ADMIN_VERSION };
 /// Between a mount and `brickd`.
@@ -17,6 +17,8 @@ pub const MOUNT_VERSIONS: Versions = Versions { min: 1, max: PROTOCOL_VERSION };
 pub const CLUSTER_VERSION_0_3: u32 = 7;
 /// The same for release 0.4.0.
 pub const CLUSTER_VERSION_0_4: u32 = 8;
+/// The same for release 0.5.0.
+pub const CLUSTER_VERSION_0_5: u32 = 9;
 
 /// A range of protocol versions, including both ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -58,6 +60,7 @@ impl Versions {
             1 => 5,
             2 => 6,
             3 => CLUSTER_VERSION_0_3,
+            4 => CLUSTER_VERSION_0_4,
             _ => CLUSTER_VERSION,
         }
     }

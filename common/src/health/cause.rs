@@ -86,6 +86,14 @@ causes! {
     CorruptImage, "corrupt-image", Degraded,
         "what another image has intact is repaired automatically; check dmesg and the free space, and replace the disk \
          if damage recurs";
+    NamesUnchecked, "names-unchecked", Degraded,
+        "bring back any absent replica; the brick is then compared and healed, as 'brickctl volume jobs VOLUME' shows";
+    UnreadableFiles, "unreadable-files", Damaged,
+        "bring back any absent replica; otherwise delete or replace the files that 'brickctl volume status VOLUME' lists";
+    FilesSetAside, "files-set-aside", Degraded,
+        "copy what you need from .brickfs/aside on that brick to a mount, then empty that directory";
+    UnsafeFileSystem, "unsafe-file-system", Degraded,
+        "change that setting, or move the brick to another file system with 'brickctl volume replace-brick'";
     LedgerFailed, "ledger-failed", Degraded, "check dmesg and the free space; the checksums are then rebuilt automatically";
     ScrubFailed, "scrub-failed", Degraded, "check dmesg and the log of brickd, then run 'brickctl volume scrub VOLUME start'";
     JobFailing, "job-failing", Degraded,

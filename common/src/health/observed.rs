@@ -153,6 +153,9 @@ pub struct BrickStatus {
     /// Its first damaged ranges, in order.
     #[serde(default)]
     pub marks: Vec<Mark>,
+    /// The first ranges of `LedgerStatus::unverified_bytes`.
+    #[serde(default)]
+    pub unverified: Vec<Mark>,
     /// The first damaged ranges in its images, beginning with the unreadable ones.
     #[serde(default)]
     pub image_damage: Vec<crate::scrub::images::ImageDamage>,
@@ -201,6 +204,7 @@ impl BrickStatus {
             set_faults: Vec::new(),
             ledger: None,
             marks: Vec::new(),
+            unverified: Vec::new(),
             image_damage: Vec::new(),
             image_damage_count: 0,
             scrub: None,

@@ -53,6 +53,8 @@ pub struct LedgerStatus {
     pub damaged_ranges: usize,
     /// The data that was repaired since the brick was opened.
     pub repaired_bytes: u64,
+    /// The data that had changed after a crash, and was accepted although no replica could confirm it.
+    pub unverified_bytes: u64,
 }
 
 impl LedgerStatus {

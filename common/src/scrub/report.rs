@@ -5,7 +5,7 @@ use super::images::{self, ImageDamage};
 use super::{Phase, ScrubAction, Statuses, next_pass_ms, working};
 use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::state::VolumeState;
-use crate::health::Problem;
+use crate::health::{BrickStatus, Problem};
 use crate::ids::{Gfid, SetId};
 use crate::volume_spec::has_checksums;
 use serde::{Deserialize, Serialize};
@@ -69,6 +69,9 @@ pub struct ScrubStatus {
     /// The number of all such ranges.
     #[serde(default)]
     pub snapshot_damage_count: usize,
+    /// The first ranges that had changed after a crash, and were accepted although no replica could confirm them.
+    #[serde(default)]
+    pub unverified: Vec<Damage>,
     /// The volume's problems, as in `volume status`.
     pub problems: Vec<Problem>,
 }
@@ -122,9 +125,14 @@ pub struct Damage {
 impl Damage {
     /// The path, the range and what it means, without the brick.
     pub fn describe(&self) -> String {
-        let path = self.path.clone().unwrap_or_else(|| format!("<gfid:{}>", self.gfid));
         let outlook = if self.unreadable { "no good replica" } else { "awaiting repair" };
-        format!("{path}: bytes {}-{} ({outlook})", self.start, self.end.saturating_sub(1))
+        format!("{} ({outlook})", self.describe_range())
+    }
+
+    /// The path and the range.
+    pub fn describe_range(&self) -> String {
+        let path = self.path.clone().unwrap_or_else(|| format!("<gfid:{}>", self.gfid));
+        format!("{path}: bytes {}-{}", self.start, self.end.saturating_sub(1))
     }
 }
 
@@ -158,6 +166,7 @@ impl ScrubStatus {
             damage_count: ledgers().map(|ledger| ledger.damaged_ranges).sum(),
             snapshot_damage: images::list(statuses).into_iter().take(DAMAGE_SHOWN).cloned().collect(),
             snapshot_damage_count: statuses.values().map(|status| status.image_damage_count).sum(),
+            unverified: list_ranges(volume, statuses, |status| &status.unverified),
             problems: Vec::new(),
             bricks,
         }
@@ -198,9 +207,13 @@ fn brick_scrub(volume: &VolumeState, set: &SetMap, member: &MemberMap, statuses:
 
 /// The first damaged ranges of a volume, without their paths.
 pub fn list_damage(volume: &VolumeState, statuses: &Statuses) -> Vec<Damage> {
+    list_ranges(volume, statuses, |status| &status.marks)
+}
+
+fn list_ranges(volume: &VolumeState, statuses: &Statuses, ranges_of: fn(&BrickStatus) -> &[Mark]) -> Vec<Damage> {
     let mut damage = Vec::new();
     for (set, member) in members(volume) {
-        for mark in statuses.get(&member.brick).into_iter().flat_map(|status| &status.marks) {
+        for mark in statuses.get(&member.brick).into_iter().flat_map(ranges_of) {
             let Mark { gfid, start, end } = mark.in_file(&volume.map);
             let brick = format!("{}:{}", member.node_name, member.path);
             damage.push(Damage {

@@ -8,7 +8,7 @@ use crate::ways::Ways;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
 use brickfs_common::snapshot::split_name;
-use brickfs_common::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4};
+use brickfs_common::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4, CLUSTER_VERSION_0_5};
 use brickfs_jobs::Budget;
 use brickfs_set::replication::{disks, driver, durability, pacing};
 use brickfs_store::format::note_layout;
@@ -53,6 +53,9 @@ pub fn tick_replicas(volume: &Volume) {
     }
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_4 {
         volume.lock().bricks().for_each(|engine| engine.store().note_cluster_8());
+    }
+    if volume.world().cluster_version() >= CLUSTER_VERSION_0_5 {
+        volume.lock().bricks().for_each(|engine| engine.store().note_cluster_9());
     }
 }
 

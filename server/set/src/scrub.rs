@@ -147,6 +147,7 @@ pub fn describe(engine: &SetEngine, status: &mut BrickStatus) {
         damaged_bytes,
         damaged_ranges: marks.len(),
         repaired_bytes: ledger.repaired_pieces * PIECE_BYTES,
+        unverified_bytes: 0,
     });
     marks.truncate(MARKS_SHOWN);
     status.marks = marks;

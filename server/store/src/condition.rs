@@ -31,6 +31,10 @@ pub trait BrickCondition {
     fn note_cluster_8(&mut self);
     /// Whether the brick is durably marked so that releases before 0.4.0 refuse it.
     fn has_cluster_8(&self) -> bool;
+    /// Records that the cluster has reached version 9. Call it regularly from then on.
+    fn note_cluster_9(&mut self);
+    /// Whether that is recorded, so that the brick may store what release 0.4.0 cannot read.
+    fn has_cluster_9(&self) -> bool;
     /// The checksums of the brick's file data.
     fn checksums(&self) -> &Checksums;
 

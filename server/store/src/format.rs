@@ -79,6 +79,8 @@ const STRIPES: &str = "stripes";
 const CLUSTER_7: &str = "cluster-7";
 /// The cluster has reached version 8, so the brick may hold what release 0.3.0 cannot read or keep up to date.
 const CLUSTER_8: &str = "cluster-8";
+/// The same for version 9 and release 0.4.0.
+const CLUSTER_9: &str = "cluster-9";
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct NotedLayout {
@@ -124,6 +126,11 @@ pub fn note_cluster_8(brick_dir: &Path) -> anyhow::Result<()> {
     note_feature(brick_dir, CLUSTER_8)
 }
 
+/// Marks the brick so that releases before 0.5.0 refuse it.
+pub fn note_cluster_9(brick_dir: &Path) -> anyhow::Result<()> {
+    note_feature(brick_dir, CLUSTER_9)
+}
+
 fn note_feature(brick_dir: &Path, feature: &str) -> anyhow::Result<()> {
     let dot = brick_dir.join(DOT_DIR);
     let (mut file, _lock) = read_for_update(&dot)?;
@@ -155,6 +162,11 @@ pub fn has_cluster_7(brick_dir: &Path) -> bool {
 /// Whether `note_cluster_8` has marked the brick.
 pub fn has_cluster_8(brick_dir: &Path) -> bool {
     has_feature(brick_dir, CLUSTER_8)
+}
+
+/// Whether `note_cluster_9` has marked the brick.
+pub fn has_cluster_9(brick_dir: &Path) -> bool {
+    has_feature(brick_dir, CLUSTER_9)
 }
 
 /// Whether the brick belongs to a striped volume.
@@ -268,7 +280,7 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
     if let Some(feature) = file
         .features
         .iter()
-        .find(|feature| ![ELASTIC, COMPACT_META, STRIPES, CLUSTER_7, CLUSTER_8].contains(&feature.as_str()))
+        .find(|feature| ![ELASTIC, COMPACT_META, STRIPES, CLUSTER_7, CLUSTER_8, CLUSTER_9].contains(&feature.as_str()))
     {
         bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }

@@ -39,7 +39,7 @@ fn brickctl_gets_replies_in_its_own_version() {
         ensure!(fields(&older["cluster"])? == CLUSTER_FIELDS, "{older:#}");
         ensure!(fields(&older["cluster"]["nodes"][0])? == NODE_FIELDS, "{older:#}");
         let Said::Done(newer) = status(1, 99)? else { bail!("an overlapping range is refused") };
-        ensure!(newer["cluster"]["nodes"][0]["protocol"] == json!({"min": 1, "max": 4}), "{newer:#}");
+        ensure!(newer["cluster"]["nodes"][0]["protocol"] == json!({"min": 1, "max": 5}), "{newer:#}");
         ensure!(!matches!(status(98, 99)?, Said::Done(_)));
         // The audit log has the line that the caller got.
         eventually_ok("the refusal is recorded", HEALTHY_TIMEOUT, || {
@@ -85,9 +85,9 @@ fn a_cluster_that_has_finished_its_upgrade_refuses_the_older_protocol() {
         };
         let refusal = start_with("1")?;
         ensure!(refusal.ends_with("supports only 5: remove the setting max_protocol"), "{refusal}");
-        for limit in ["0", "5"] {
+        for limit in ["0", "6"] {
             let refusal = start_with(limit)?;
-            ensure!(refusal.ends_with(&format!("max_protocol must be from 1 to 4, not {limit}")), "{refusal}");
+            ensure!(refusal.ends_with(&format!("max_protocol must be from 1 to 5, not {limit}")), "{refusal}");
         }
         nodes.start(1)?;
         nodes.wait_healthy()

@@ -57,7 +57,8 @@ fn metadata_takes_no_block_on_a_new_brick_and_an_old_brick_keeps_its_format() {
         let format_path = bricks[0].join(".brickfs/format");
         let mut format: Value = serde_json::from_slice(&fs::read(&format_path).at(&format_path)?)?;
         ensure!(
-            std::mem::replace(&mut format["features"], json!([])) == json!(["compact-meta", "cluster-7", "cluster-8"])
+            std::mem::replace(&mut format["features"], json!([]))
+                == json!(["compact-meta", "cluster-7", "cluster-8", "cluster-9"])
         );
         fs::write(&format_path, format.to_string()).at(&format_path)?;
         cluster.start_brickd()?;

@@ -4,7 +4,7 @@ use super::upgrade::Upgrade;
 use super::{PosixStore, apply, own_names, redo, wiped};
 use crate::checksums::Checksums;
 use crate::condition::BrickCondition;
-use crate::format::{note_cluster_7, note_cluster_8};
+use crate::format::{note_cluster_7, note_cluster_8, note_cluster_9};
 use crate::fs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::ClientId;
@@ -50,6 +50,14 @@ impl BrickCondition for PosixStore {
 
     fn has_cluster_8(&self) -> bool {
         matches!(self.upgrade_8, Upgrade::Recorded)
+    }
+
+    fn note_cluster_9(&mut self) {
+        self.upgrade_9.finish(&self.path, note_cluster_9);
+    }
+
+    fn has_cluster_9(&self) -> bool {
+        matches!(self.upgrade_9, Upgrade::Recorded)
     }
 
     fn refuses_older_releases(&self) -> bool {

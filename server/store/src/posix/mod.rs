@@ -65,7 +65,7 @@ mod writeback;
 
 use super::fs::proc_path;
 use super::{BrickStore, NameReader, checksums};
-use crate::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_compact_meta, has_stripes};
+use crate::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_cluster_9, has_compact_meta, has_stripes};
 use crate::fs::{self, File};
 use crate::gfids::GfidSource;
 use crate::log::EffectLog;
@@ -128,6 +128,7 @@ pub struct PosixStore {
     has_compact_meta: bool,
     upgrade: upgrade::Upgrade,
     upgrade_8: upgrade::Upgrade,
+    upgrade_9: upgrade::Upgrade,
     mount: MountRecord,
     checksums: checksums::Owner,
     counting: Option<counting::Counting>,
@@ -250,6 +251,7 @@ impl PosixStore {
             has_compact_meta: has_compact_meta(path),
             upgrade: upgrade::Upgrade::new(has_cluster_7(path)),
             upgrade_8: upgrade::Upgrade::new(has_cluster_8(path)),
+            upgrade_9: upgrade::Upgrade::new(has_cluster_9(path)),
             disk,
             syncing: syncing::Syncing::of(&root, device, disk_error)?,
             writeback: Writeback::default(),
