@@ -42,7 +42,25 @@ pub fn describe_status(status: &ScrubStatus) -> String {
     if count > listed {
         let _ = writeln!(text, "Only {listed} of {count} damaged ranges are listed.");
     }
-    text + &describe_problems(&status.problems, |_| Some(String::new()))
+    text + &describe_unverified(status) + &describe_problems(&status.problems, |_| Some(String::new()))
+}
+
+fn describe_unverified(status: &ScrubStatus) -> String {
+    let mut text = String::new();
+    for range in &status.unverified {
+        let _ = writeln!(text, "{}: accepted unverified: {}", range.brick, range.describe_range());
+    }
+    let bytes: u64 = status.bricks.iter().filter_map(|brick| Some(brick.ledger.as_ref()?.unverified_bytes)).sum();
+    if bytes > 0 {
+        let _ = writeln!(
+            text,
+            "After a crash, {} differed from the checksums and no replica could confirm it. Check these files, then run \
+             'brickctl volume scrub {} accept PATH'.",
+            size(bytes),
+            status.volume
+        );
+    }
+    text
 }
 
 fn row(brick: &BrickScrub) -> Vec<String> {

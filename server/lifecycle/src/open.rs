@@ -235,6 +235,7 @@ pub(super) fn open_set(
         let (engine, results) = open_member(applied, map, set, member, store, effects, ways)?;
         return Ok((engine, [results, lost_writes].concat()));
     }
+    store.checksums().set_epochs(None);
     make_whole(&mut *store, set.id, &mut effects, lost_power).map_err(open_error)?;
     effects.extend(lost_writes);
     let seq = first_seq(&effects, ways.machine.now());
@@ -353,6 +354,7 @@ fn open_member(
     // On the disk before anything else is changed: what is written from here on says that the brick is a new one.
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
+    store.checksums().set_epochs(Some(past::epochs(&dot_dir, older.is_some())));
     let has_no_name = store.has_shown_names() == Ok(false);
     let is_alone = set.successors(member.brick).next().is_none();
     let Ending { notes, cut_write } = find_ending(&mut *store, &mut reading, is_alone);

@@ -139,6 +139,7 @@ pub fn describe(engine: &SetEngine, status: &mut BrickStatus) {
     let (ledger, mut marks) = (checksums.status(), marks(checksums));
     let damaged_bytes = marks.iter().map(|mark| mark.end - mark.start).fold(0, u64::saturating_add);
     let is_hashing = ledger.covered_bytes.saturating_add(damaged_bytes) < ledger.data_bytes;
+    let unverified = checksums.unverified();
     status.ledger = Some(LedgerStatus {
         building: ledger.is_rebuilding || !ledger.is_on || is_hashing,
         error: ledger.problem,
@@ -147,8 +148,10 @@ pub fn describe(engine: &SetEngine, status: &mut BrickStatus) {
         damaged_bytes,
         damaged_ranges: marks.len(),
         repaired_bytes: ledger.repaired_pieces * PIECE_BYTES,
-        unverified_bytes: 0,
+        unverified_bytes: unverified.iter().map(|(_, range)| range.end - range.start).fold(0, u64::saturating_add),
     });
     marks.truncate(MARKS_SHOWN);
     status.marks = marks;
+    let shown = unverified.into_iter().take(MARKS_SHOWN);
+    status.unverified = shown.map(|(gfid, range)| Mark { gfid, start: range.start, end: range.end }).collect();
 }

@@ -22,7 +22,7 @@ use crate::manager::records::{PendingCreate, Records};
 use crate::manager::replicas;
 use crate::manager::resize::add::{MakeAdded, make_added};
 use crate::manager::resize::checks::disks_here;
-use crate::manager::scrub::commands::{FileOnBrick, accept_here, list_here};
+use crate::manager::scrub::commands::{FileOnBrick, accept_here, accept_unverified_here, list_here};
 use crate::manager::snapshots::space;
 use crate::manager::{CommandId, Manager, replace};
 use anyhow::{Context as _, bail};
@@ -168,6 +168,8 @@ pub enum BrickOrder {
     ListDamage(FileOnBrick),
     /// Take the present contents of a damaged file as correct. Since cluster version 7.
     AcceptDamage(FileOnBrick),
+    /// Accept the unconfirmed and the unverified data of a file, and answer whether it has any. Since 0.5.0.
+    AcceptUnverified(FileOnBrick),
     /// Answers the ID and the `Estimate` of each brick whose snapshots have been measured. Since 0.4.0.
     HeldSpace {
         /// The volume.
@@ -220,7 +222,9 @@ impl BrickOrder {
             BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Activity(_) => None,
             BrickOrder::Inspect {} | BrickOrder::StoreFinding { .. } => None,
             BrickOrder::Campaign { .. } | BrickOrder::Settle { .. } | BrickOrder::ListDamage(_) => None,
-            BrickOrder::AcceptDamage(_) => Some("acceptance of a damaged file".to_owned()),
+            BrickOrder::AcceptDamage(_) | BrickOrder::AcceptUnverified(_) => {
+                Some("acceptance of a damaged file".to_owned())
+            }
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -288,6 +292,7 @@ impl Manager {
             }
             BrickOrder::ListDamage(file) => serde_json::to_vec(&list_here(self, &file)?)?,
             BrickOrder::AcceptDamage(file) => serde_json::to_vec(&accept_here(self, &file)?)?,
+            BrickOrder::AcceptUnverified(file) => serde_json::to_vec(&accept_unverified_here(self, &file)?)?,
             BrickOrder::HeldSpace { volume, applied } => {
                 serde_json::to_vec(&space::held_here(self, self.state_of(applied)?.volume_by_id(volume)))?
             }

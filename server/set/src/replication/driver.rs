@@ -71,6 +71,9 @@ pub fn note_map(shard: &impl Shard, map: &VolumeMap) {
     let if_in_sync = |engine: &mut SetEngine| {
         let me = engine.replica()?.me;
         let set = map.sets.get(usize::from(engine.id.0)).filter(|set| set.in_sync.contains(&me))?;
+        if engine.replica()?.older.is_none() {
+            engine.store.checksums().note_in_sync(set.epoch);
+        }
         Some((set, me, engine.store.path().join(DOT_DIR)))
     };
     let in_sync: Vec<_> = shard.lock().bricks().filter_map(if_in_sync).collect();

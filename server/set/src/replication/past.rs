@@ -12,6 +12,7 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::ids::BrickId;
 use brickfs_common::membership::transition::SetChange;
+use brickfs_store::checksums::Epochs;
 use brickfs_store::format::{BrickIdentity, DOT_DIR, read_identity};
 use brickfs_store::fs::{self, File};
 use brickfs_store::renew::find_brick;
@@ -107,6 +108,12 @@ pub fn begin(dot_dir: &Path, set: &SetMap, me: BrickId) -> anyhow::Result<()> {
              never does, run 'brickctl volume reset-brick'"
         ),
     }
+}
+
+/// The epochs by which a replica that starts judges the pieces in doubt. An older copy may lack data of any epoch.
+pub fn epochs(dot_dir: &Path, is_older: bool) -> Epochs {
+    let last = Past::read(dot_dir).ok().flatten().map(|past| past.in_sync).filter(|epoch| *epoch > 0 && !is_older);
+    Epochs { in_sync: last, doubts: last }
 }
 
 /// What the brick of a set on this node says after a restore.

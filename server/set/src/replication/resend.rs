@@ -8,7 +8,7 @@ use brickfs_common::replicate::position::Position;
 use brickfs_records::effect::{Effect, Step};
 use brickfs_replication::message::Ordered;
 use brickfs_store::BrickStore;
-use brickfs_store::checksums::{Checksums, DamagedPiece, PIECE_BYTES};
+use brickfs_store::checksums::{Checksums, DamagedPiece, Inspected, PIECE_BYTES, Verdict};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -64,7 +64,13 @@ fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno
 fn damage_in(checksums: &Checksums, gfid: &Gfid, written: Range<u64>) -> Result<Vec<DamagedPiece>, Errno> {
     let damaged = checksums.verify(gfid, written.clone())?;
     let offsets = damaged.into_iter().flat_map(|range| range.step_by(PIECE_BYTES as usize));
-    let is_good = |offset| checksums.patch(gfid, offset).is_some_and(|patch| patch.covers(offset, written.clone()));
-    let pieces = offsets.map(|offset| (offset, checksums.known_sum(gfid, offset)));
-    Ok(pieces.filter(|(offset, sum)| sum.is_some() || !is_good(*offset)).collect())
+    let mut pieces = Vec::new();
+    for offset in offsets {
+        let Inspected { data, verdict, sum, .. } = checksums.inspect(gfid, offset)?;
+        let is_patched = || checksums.patch(gfid, offset, &data).is_some_and(|it| it.covers(offset, written.clone()));
+        if verdict != Verdict::Provisional && (sum.is_some() || !is_patched()) {
+            pieces.push((offset, sum));
+        }
+    }
+    Ok(pieces)
 }

@@ -42,7 +42,10 @@ fn status(manager: &Manager, name: &str, finds_paths: bool) -> anyhow::Result<Sc
     let mut status = ScrubStatus::of(&volume.state, &volume.bricks, now_ms());
     status.problems = verdict.volume(name).shown();
     if finds_paths {
+        let damaged = status.damage.len();
+        status.damage.append(&mut status.unverified);
         paths::fill(manager, &volume.state.map, &mut status.damage, PATH_PATIENCE);
+        status.unverified = status.damage.split_off(damaged);
     }
     Ok(status)
 }
@@ -80,16 +83,24 @@ pub fn accept(manager: &Manager, name: &str, path: &str) -> anyhow::Result<Admin
     };
     let parts = map.stripes.into_iter().flat_map(|stripes| stripes.parts()).map(|part| with_piece(file, part));
     let (pieces, shown): (BTreeSet<Gfid>, _) = (parts.chain([file]).collect(), shorten(path));
-    let mut orders = Vec::new();
+    let (mut orders, mut had_unverified) = (Vec::new(), false);
     for set in map.live_sets().filter(|set| sets.contains(&set.id)) {
         let file = FileOnBrick { volume: map.id, set: set.id, pieces: pieces.clone() };
         let primary = set.member(set.primary).context("its set has no primary")?;
+        let (was_listed, is_unconfirmed) = accept_unverified(manager, set, &file);
+        had_unverified |= was_listed || is_unconfirmed;
+        if is_unconfirmed && !set.is_whole() {
+            continue;
+        }
         let lost = lost_pieces(manager, set, primary, &file).with_context(|| format!("cannot accept '{shown}'"))?;
         if !lost.is_empty() {
             orders.push((set, primary.node, BrickOrder::AcceptDamage(FileOnBrick { pieces: lost, ..file })));
         }
     }
-    ensure!(!orders.is_empty(), "'{shown}' has no unreadable data: see 'brickctl volume scrub {name} status'");
+    ensure!(
+        had_unverified || !orders.is_empty(),
+        "'{shown}' has no unreadable data: see 'brickctl volume scrub {name} status'"
+    );
     for (set, node, order) in orders {
         let resized: BTreeSet<Gfid> = manager.give(vec![(node, order)])?.pop().context("a node has not answered")??;
         // A repair restores the size that the backup's own ledger expects.
@@ -101,6 +112,13 @@ pub fn accept(manager: &Manager, name: &str, path: &str) -> anyhow::Result<Admin
         }
     }
     Ok(AdminResult::Done {})
+}
+
+/// Combines the answers of `accept_unverified_here`. A silent brick keeps its list, and an older release has none.
+fn accept_unverified(manager: &Manager, set: &SetMap, file: &FileOnBrick) -> (bool, bool) {
+    let orders = good_members(set).map(|member| (member.node, BrickOrder::AcceptUnverified(file.clone()))).collect();
+    let answers = manager.give::<(bool, bool)>(orders).into_iter().flatten().flatten();
+    answers.fold((false, false), |any, one| (any.0 || one.0, any.1 || one.1))
 }
 
 /// Gives the backups the primary's bytes, and then has their ledgers accept those.
@@ -144,6 +162,14 @@ fn lost_pieces(
 pub fn list_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<Vec<Mark>> {
     let checksums = manager.bricks.host().checksums(file.volume, file.set).context("the brick is not served")?;
     Ok(marks(&checksums).into_iter().filter(|mark| file.pieces.contains(&mark.gfid)).collect())
+}
+
+/// Answers `BrickOrder::AcceptUnverified` with whether the file was listed as unverified, and whether all its bad pieces
+/// are only unconfirmed. The next read or repair then settles those.
+pub fn accept_unverified_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<(bool, bool)> {
+    let checksums = manager.bricks.host().checksums(file.volume, file.set).context("the brick is not served")?;
+    let listed = file.pieces.iter().filter(|gfid| checksums.clear_unverified(gfid)).count();
+    Ok((listed > 0, file.pieces.iter().filter(|gfid| checksums.waive_absent(gfid)).count() > 0))
 }
 
 /// Answers `BrickOrder::AcceptDamage` with the pieces whose size it has changed.

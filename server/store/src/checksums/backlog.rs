@@ -5,8 +5,9 @@
 //! Each step first reads without the ledger's lock, so that it finds everything cached while it holds the lock.
 
 use super::directory::is_transient;
-use super::ledger::Ledger;
-use super::pieces::{PIECE_BYTES, POISON, ZEROS, bytes_of, length_in, sums_of};
+use super::doubts::provisional;
+use super::ledger::{Ledger, Verdict};
+use super::pieces::{PIECE_BYTES, POISON, Sum, ZEROS, bytes_of, length_in, only, sums_of};
 use super::rows::{DIRTY_BYTES, Rows};
 use super::table::TableId;
 use super::walk::{Position, STEP_FILES, Walk};
@@ -61,6 +62,8 @@ struct Hashing {
     next: (Gfid, u64),
     /// The bytes that had no checksums when it began.
     planned: u64,
+    /// `Candidates::additions` at that time, if all pieces in doubt were known.
+    covers: Option<u64>,
     error: Option<Errno>,
 }
 
@@ -120,6 +123,11 @@ impl Backlog {
 /// Whether every file has its row, and the totals include all rows.
 pub fn is_complete(Ledger { backlog, rows, .. }: &Ledger) -> bool {
     rows.uncounted().is_none() && backlog.position.is_none() && backlog.unsettled().next().is_none()
+}
+
+/// Whether the rows list every piece that is in doubt.
+pub fn knows_all_doubts(ledger: &Ledger) -> bool {
+    is_complete(ledger) && ledger.rows.outdated().is_none()
 }
 
 impl Checksums {
@@ -200,7 +208,8 @@ fn next_task(ledger: &mut Ledger) -> Option<Task> {
     let Ledger { backlog, rows, header, .. } = &*ledger;
     let new_pass = || {
         let planned = if backlog.has_hashed { 0 } else { rows.totals().unknown_bytes };
-        (planned > 0).then_some(Hashing { next: (Walker::START, 0), planned, error: None })
+        let covers = knows_all_doubts(ledger).then(|| ledger.candidates.additions());
+        (planned > 0).then_some(Hashing { next: (Walker::START, 0), planned, covers, error: None })
     };
     let hash = || backlog.hashing.or_else(new_pass).map(Task::Hash);
     let retry = || backlog.failed.iter().find(|it| Some(**it) > backlog.failed_again).or(backlog.failed.first());
@@ -272,6 +281,9 @@ fn continue_hashing(checksums: &Checksums, mut pass: Hashing, worked: &mut Worke
     let has_more = checksums.with(|ledger| {
         (ledger.backlog.hashing, ledger.backlog.has_hashed) =
             (next.map(|next| Hashing { next, ..pass }), next.is_none());
+        if next.is_none() && pass.error.is_none() && pass.covers == Some(ledger.candidates.additions()) {
+            ledger.drop_checked_candidates();
+        }
         next_task(ledger).is_some()
     });
     // An error would start another pass before the remaining tasks.
@@ -308,11 +320,14 @@ fn settle(ledger: &mut Ledger, gfid: &Gfid, file: Option<&File>) -> Result<bool,
     }
 }
 
-/// The first pieces without checksums from `from` on that are not known to be unreadable, and the size of the file.
+/// The first pieces without checksums from `from` on that do not wait for a repair, and the size of the file.
 fn next_unknown(ledger: &mut Ledger, gfid: &Gfid, file: &File, from: u64) -> Result<Option<(Range<u64>, u64)>, Errno> {
     let Some(size) = ledger.size_for_reader(gfid, file)? else { return Ok(None) };
     let rest = from..size.div_ceil(PIECE_BYTES);
-    let mut unknown = ledger.rows.get(gfid)?.map(|row| row.unknown.clone()).unwrap_or_default();
+    let marked = ledger.marked(gfid, rest.clone());
+    let Some(row) = ledger.rows.get(gfid)? else { return Ok(None) };
+    let mut unknown = row.unknown.clone();
+    marked.within(rest.clone()).flat_map(|bad| row.doubted.within(bad)).for_each(|bad| unknown.remove(bad));
     ledger.header.state.unreadable.within(gfid, rest.clone()).into_iter().for_each(|bad| unknown.remove(bad));
     Ok(unknown.within(rest).next().map(|pieces| (pieces, size)))
 }
@@ -341,19 +356,46 @@ fn hash(checksums: &Checksums, gfid: &Gfid, from: u64, worked: &mut Worked) -> R
         let (step, marked) = (step_of(&unknown), ledger.header.state.marks.within(gfid, unknown.clone()));
         let unmarked_end = marked.first().map_or(unknown.end, |marked| marked.start);
         let hole = unknown.start..objects::next_data(&file, unknown.start).unwrap_or(u64::MAX).min(unmarked_end);
-        if !hole.is_empty() {
-            ledger.rows.update(gfid, |row| ledger.sums.clear(gfid, row, hole.clone()))?;
-            return Ok(Some(hole.end));
+        let plain = hole.start..ledger.next_doubted(gfid, hole.clone())?.unwrap_or(hole.end);
+        if !plain.is_empty() {
+            ledger.candidates.forget(gfid, plain.clone());
+            ledger.rows.update(gfid, |row| ledger.sums.clear(gfid, row, plain.clone()))?;
+            return Ok(Some(plain.end));
         }
-        let Ok(mut data) = objects::read(&file, &step) else { return Ok(Some(step.end)) };
+        let (step, read) = match hole.is_empty() {
+            true => (step.clone(), objects::read(&file, &step)),
+            false => (step_of(&hole), Ok(Default::default())),
+        };
+        let Ok(mut data) = read else { return Ok(Some(step.end)) };
         worked.bytes += data.len() as u64;
         data.truncate(length_in(&step, size) as usize);
         let mut sums = sums_of(&data);
         sums.resize((step.end - step.start) as usize, ZEROS);
-        let damaged = marked.into_iter().flatten().take_while(|piece| *piece < step.end);
-        damaged.for_each(|piece| sums[(piece - step.start) as usize] = POISON);
-        ledger.rows.update(gfid, |row| ledger.sums.set(gfid, row, step.start, &sums))?;
-        Ok(Some(step.end))
+        store_found(ledger, gfid, step.clone(), sums).map(|()| Some(step.end))
     })?;
     Ok(next.flatten())
+}
+
+/// Stores the checksums that were found in pieces without one. A bad piece keeps its newest candidate instead.
+fn store_found(ledger: &mut Ledger, gfid: &Gfid, pieces: Range<u64>, mut sums: Vec<Sum>) -> Result<(), Errno> {
+    let mut doubted = Vec::new();
+    for (piece, sum) in pieces.clone().zip(&mut sums) {
+        let candidate = match ledger.assess(gfid, piece, *sum)? {
+            Verdict::Good | Verdict::Unknown => continue,
+            Verdict::Provisional => Some(provisional(*sum)),
+            Verdict::Unconfirmed => ledger.candidates_of(gfid, piece)?.pop(),
+            Verdict::Damaged => {
+                ledger.header.state.marks.insert(gfid, only(piece));
+                let is_marked = ledger.header.state.marks.count(gfid, only(piece)) > 0;
+                ledger.candidates_of(gfid, piece)?.pop().map(|newest| if is_marked { newest } else { POISON })
+            }
+        };
+        *sum = candidate.unwrap_or(POISON);
+        doubted.extend(candidate.map(|_| only(piece)));
+    }
+    ledger.candidates.forget(gfid, pieces.clone());
+    ledger.rows.update(gfid, |row| {
+        ledger.sums.set(gfid, row, pieces.start, &sums);
+        doubted.into_iter().for_each(|piece| row.doubt(piece));
+    })
 }

@@ -1,11 +1,12 @@
 //! Gives a clone of a brick the checksums of its source. No data is read, so shared blocks stay cheap, and damage that the
 //! source has not found yet does not get a valid checksum.
+//! Only pieces that are in doubt are read, to compare them with their candidates.
 //!
 //! An unfinished clone is thrown away after a crash, so these changes need no intents.
 
-use super::ledger::Ledger;
+use super::ledger::{Ledger, hash_piece};
 use super::pieces::{PIECE_BYTES, POISON, Sum, UNKNOWN, pieces_of};
-use super::{Checksums, Slot, sums};
+use super::{Checksums, Slot, objects, sums};
 use crate::fs::{self, File};
 use crate::posix::errno;
 use brickfs_common::errno::Errno;
@@ -14,6 +15,8 @@ use std::ops::Range;
 
 /// The most checksums that are copied under one lock.
 const STEP_PIECES: u64 = 1024;
+/// The most pieces in doubt that are read under one lock.
+const DOUBTED_PIECES: u64 = 64;
 
 /// The checksums of consecutive pieces.
 enum Run {
@@ -47,6 +50,10 @@ impl Checksums {
         let Range { start: mut at, end } = pieces_of(&(range.start..range.end.min(size)));
         while at < end {
             source.prefetch(gfid, &(at..end.min(at + STEP_PIECES)))?;
+            if source.run(|ledger| ledger.next_doubted(gfid, at..at + 1))? == Some(Some(at)) {
+                // The disk is waited for without the lock.
+                objects::read(from, &(at..end.min(at + DOUBTED_PIECES))).ok();
+            }
             let (run, run_end) = next_run(&mut source.lock(), (gfid, from), at..end, size)?;
             self.run(|ledger| store_run(ledger, (gfid, to), at..run_end, run))?;
             let marked = source.with(|ledger| ledger.header.state.marks.within(gfid, at..run_end));
@@ -96,8 +103,9 @@ fn stored_run(
         own => end.min(own.unwrap_or(0).min(size) / PIECE_BYTES),
     };
     let Some(row) = ledger.rows.get(gfid)?.filter(|_| start < end) else { return Ok(None) };
-    let end = match row.unknown.within(start..end).next() {
-        Some(unknown) if unknown.start == start => return Ok(Some((Run::Unknown, unknown.end))),
+    let unknown = row.unknown.within(start..end).next();
+    let end = match unknown {
+        Some(unknown) if unknown.start == start => return unknown_run(ledger, (gfid, file), unknown, size).map(Some),
         unknown => unknown.map_or(end, |unknown| unknown.start),
     };
     let data = sums::next_data(row, start).unwrap_or(end).min(end);
@@ -109,6 +117,25 @@ fn stored_run(
     sums.truncate(sums.iter().take_while(|sum| **sum != UNKNOWN).count());
     let end = start + sums.len() as u64;
     Ok(Some(if sums.is_empty() { (Run::Unknown, start + 1) } else { (Run::Sums(sums), end) }))
+}
+
+/// The first run of some pieces that have no checksums.
+fn unknown_run(
+    ledger: &mut Ledger,
+    (gfid, file): (&Gfid, &File),
+    Range { start, end }: Range<u64>,
+    size: u64,
+) -> Result<(Run, u64), Errno> {
+    let doubted = ledger.next_doubted(gfid, start..end)?.unwrap_or(end);
+    let mut sums = Vec::new();
+    for piece in (start..end.min(start + DOUBTED_PIECES)).take_while(|_| doubted == start) {
+        match ledger.sum_for_image(gfid, piece, hash_piece(file, piece, size))? {
+            UNKNOWN => break,
+            sum => sums.push(sum),
+        }
+    }
+    let end = start + sums.len() as u64;
+    Ok(if sums.is_empty() { (Run::Unknown, doubted.max(start + 1)) } else { (Run::Sums(sums), end) })
 }
 
 fn store_run(ledger: &mut Ledger, (gfid, file): (&Gfid, &File), pieces: Range<u64>, run: Run) -> Result<(), Errno> {

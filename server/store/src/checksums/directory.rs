@@ -110,6 +110,16 @@ impl Directory {
     pub fn decode<T: DeserializeOwned>(&self, place: &str, bytes: &[u8]) -> Option<T> {
         postcard::from_bytes(self.unseal(place, bytes)?).ok()
     }
+
+    /// The same for a value that may be followed by a second one, which older releases ignore.
+    pub fn decode_pair<T, U>(&self, place: &str, bytes: &[u8]) -> Option<(T, U)>
+    where
+        T: DeserializeOwned,
+        U: DeserializeOwned + Default,
+    {
+        let (first, rest) = postcard::take_from_bytes(self.unseal(place, bytes)?).ok()?;
+        Some((first, if rest.is_empty() { U::default() } else { postcard::from_bytes(rest).ok()? }))
+    }
 }
 
 fn path(name: &str) -> String {

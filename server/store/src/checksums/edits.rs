@@ -1,13 +1,15 @@
 //! Keeps the checksums up to date while files change.
 //!
-//! Whole pieces are hashed from the writer's buffer. A piece that keeps some of its old bytes is verified before the change
-//! and hashed after it, so a small write never gives rotten bytes a valid checksum.
+//! Whole pieces are hashed from the writer's buffer. A piece that keeps some of its old bytes is verified before the change,
+//! so a small write never gives rotten bytes a valid checksum.
 
 use super::bad_blocks::BadBlock;
-use super::ledger::{Ledger, Verdict, hash_piece};
+use super::doubts::{CHANGED, provisional};
+use super::ledger::{Ledger, Verdict, hash_piece, read_piece};
 use super::pieces::{ALL, PIECE, PIECE_BYTES, POISON, Sum, UNKNOWN, length_in, only, pieces_of, sum_of};
 use super::received::written_sums;
-use super::{Checksums, DamagedPiece, Mode, Slot, lock, patches, verify};
+use super::recent::{Item, Record};
+use super::{Checksums, Mode, Slot, lock, patches, verify};
 use crate::feed::Edit;
 use crate::files::DataFile as _;
 use crate::fs::{self, File};
@@ -20,8 +22,36 @@ use std::ops::Range;
 struct Prepared {
     pieces: Range<u64>,
     /// The first and the last of them, if they keep old bytes.
-    edges: Vec<(u64, Verdict)>,
+    edges: Vec<Edge>,
+    /// The new checksums of the pieces that a write touches.
+    written: Vec<Sum>,
     new_size: u64,
+}
+
+/// What an edit makes of a piece that keeps old bytes.
+struct Edge {
+    piece: u64,
+    sum: Sum,
+    is_served: bool,
+    is_in_doubt: bool,
+}
+
+impl Prepared {
+    /// The pieces that keep no old bytes.
+    fn replaced(&self) -> Range<u64> {
+        let is_edge = |piece| u64::from(self.edges.iter().any(|edge| edge.piece == piece));
+        self.pieces.start + is_edge(self.pieces.start)..self.pieces.end - is_edge(self.pieces.end - 1)
+    }
+
+    fn record(&self, gfid: &Gfid, edit: Edit<'_>) -> Record<'_> {
+        let (replaced, mut items) = (self.replaced(), vec![Item::Size(self.new_size)]);
+        let first_written = if let Edit::Write(offset, _) = edit { offset / PIECE_BYTES } else { ALL.end };
+        items
+            .extend(Some(replaced.start..replaced.end.min(first_written)).filter(|it| !it.is_empty()).map(Item::Zeros));
+        items.extend(self.edges.iter().filter(|it| it.piece < first_written).map(|it| Item::single(it.piece, it.sum)));
+        items.extend((!self.written.is_empty()).then(|| Item::Sums(first_written, self.written[..].into())));
+        (gfid.0, items)
+    }
 }
 
 /// The result of `prepare`.
@@ -79,7 +109,7 @@ impl Checksums {
             // The row is loaded, so a transient error can only delay the saving of marks.
             let finished = slot.run(|ledger| match result {
                 Ok(()) => finish(ledger, gfid, file, edit, &prepared),
-                Err(_) => give_up(ledger, gfid, file, &prepared),
+                Err(_) => give_up(ledger, gfid, file, edit, &prepared),
             });
             finished.ok();
         }
@@ -162,11 +192,15 @@ impl Checksums {
         if size != actual {
             fs::ftruncate(file, size).map_err(errno)?;
         }
+        let mut confirmed = 0;
         for piece in marked.within(ALL).flatten() {
             let (start, length) = ((piece - pieces.start) as usize * PIECE, length_in(&only(piece), size) as usize);
             let Some(good) = data.get(start..start + length) else { break };
+            let is_unconfirmed = slot.run(|ledger| Ok(ledger.unconfirmed.count(gfid, only(piece)) > 0))? == Some(true);
             slot.before_change(|ledger| expect(ledger, gfid, piece, sum_of(good)))?;
-            if length < PIECE && hash_piece(file, piece, size) == UNKNOWN {
+            if is_unconfirmed && hash_piece(file, piece, size) == sum_of(good) {
+                confirmed += 1;
+            } else if length < PIECE && hash_piece(file, piece, size) == UNKNOWN {
                 // Only a write of the whole block replaces a bad sector. A crash must not leave the padding in the file.
                 slot.before_change(|ledger| {
                     ledger.header.note_wrong_size(gfid, (piece + 1) * PIECE_BYTES, size);
@@ -180,34 +214,14 @@ impl Checksums {
             }
             repaired.insert(only(piece));
         }
-        let count = repaired.all().iter().map(|pieces| pieces.end - pieces.start).sum();
+        let count = repaired.all().iter().map(|pieces| pieces.end - pieces.start).sum::<u64>() - confirmed;
         slot.run(|ledger| {
             ledger.repaired_pieces += count;
+            ledger.confirmed_pieces += confirmed;
             ledger.unmark_rewritten(gfid, &repaired)?;
             ledger.header.clear_wrong_size(gfid)
         })?;
         Ok(count)
-    }
-
-    /// Declares pieces damaged although they match their checksums, because they were copied from damaged data.
-    pub fn mark_damaged(&self, gfid: &Gfid, damaged: &[DamagedPiece]) -> Result<(), Errno> {
-        if damaged.is_empty() {
-            return Ok(());
-        }
-        // A heal can reach a new brick before its first upkeep.
-        self.turn_on()?;
-        let Some(file) = self.open(gfid)? else { return Ok(()) };
-        let marked = self.run(|ledger| {
-            let size = ledger.size_for_reader(gfid, &file)?.unwrap_or(0);
-            for &(offset, sum) in damaged.iter().filter(|(offset, _)| *offset < size) {
-                let piece = offset / PIECE_BYTES;
-                ledger.mark(gfid, only(piece));
-                ledger.header.state.patches.remove(gfid, piece);
-                expect(ledger, gfid, piece, sum.unwrap_or(POISON))?;
-            }
-            ledger.header.save()
-        });
-        marked.map(drop)
     }
 
     /// Takes the present size of a file and the content of its marked pieces as right. Fails if one is unreadable.
@@ -224,6 +238,8 @@ impl Checksums {
             }
             for pieces in marked.all() {
                 ledger.announce(gfid, pieces.clone())?;
+                ledger.log(&(gfid.0, vec![Item::Unknown(pieces.clone())]))?;
+                ledger.candidates.forget(gfid, pieces.clone());
                 ledger.rows.update(gfid, |row| row.forget(pieces.clone()))?;
             }
             ledger.header.clear_wrong_size(gfid)?;
@@ -239,9 +255,7 @@ fn expect(ledger: &mut Ledger, gfid: &Gfid, piece: u64, sum: Sum) -> Result<(), 
     if ledger.expected(gfid, &only(piece))? == [sum] {
         return Ok(());
     }
-    ledger.announce(gfid, only(piece))?;
-    ledger.sums.make_room()?;
-    ledger.rows.update(gfid, |row| ledger.sums.set(gfid, row, piece, &[sum]))
+    ledger.replace_sum(gfid, piece, &[sum], false)
 }
 
 /// The existing pieces of which an edit touches only a part, so that the file system reads them. Each comes with whether
@@ -271,9 +285,9 @@ fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Res
     let (size, stored_size) = ledger.rows.get(gfid)?.map_or((0, 0), |row| (row.size, row.stored_size));
     let mut found = Vec::new();
     for (piece, is_needed) in partial_pieces(edit, size) {
-        match hash_piece(file, piece, size) {
-            UNKNOWN => return Ok(Readiness::Blocked(BadBlock { piece, is_needed })),
-            sum => found.extend(is_needed.then_some((piece, sum))),
+        match read_piece(file, piece, size) {
+            None => return Ok(Readiness::Blocked(BadBlock { piece, is_needed })),
+            Some(data) => found.extend(is_needed.then_some((piece, data))),
         }
     }
     let changed = edit.changed(size);
@@ -281,51 +295,76 @@ fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Res
         return Ok(Readiness::ChangesNothing);
     }
     let (pieces, mut edges) = (pieces_of(&changed), Vec::new());
-    for (piece, sum) in found {
-        let verdict = ledger.check_piece(gfid, piece, sum)?;
-        if verdict == Verdict::Damaged {
-            patches::note(ledger, (gfid, file), piece, edit, size)?;
+    let (first_written, mut written) = match edit {
+        Edit::Write(offset, data) => (offset / PIECE_BYTES, written_sums(offset, data)),
+        Edit::Allocate(..) | Edit::Resize(_) => (ALL.end, Vec::new()),
+    };
+    for (piece, before) in found {
+        let edge = prepare_edge(ledger, (gfid, piece), before, edit, size)?;
+        if let Some(sum) = piece.checked_sub(first_written).and_then(|index| written.get_mut(index as usize)) {
+            *sum = edge.sum;
         }
-        edges.push((piece, verdict));
+        edges.push(edge);
     }
     if changed.start < stored_size {
         ledger.announce(gfid, pieces.clone())?;
     }
     ledger.touch(gfid)?;
-    Ok(Readiness::Ready(Prepared { pieces, edges, new_size: edit.size_after(size) }))
+    let prepared = Prepared { pieces, edges, written, new_size: edit.size_after(size) };
+    ledger.log(&prepared.record(gfid, edit))?;
+    Ok(Readiness::Ready(prepared))
+}
+
+fn prepare_edge(
+    ledger: &mut Ledger,
+    (gfid, piece): (&Gfid, u64),
+    before: Vec<u8>,
+    edit: Edit<'_>,
+    size: u64,
+) -> Result<Edge, Errno> {
+    let after = sum_of(&patches::edited(piece, &before, edit, size));
+    let verdict = match ledger.check_piece(gfid, piece, sum_of(&before))? {
+        // The edit may bring the content that is expected, as the last of several resent ones does.
+        Verdict::Damaged | Verdict::Unconfirmed if ledger.right_sum(gfid, piece)? == Some(after) => Verdict::Good,
+        verdict => verdict,
+    };
+    if matches!(verdict, Verdict::Damaged | Verdict::Unconfirmed) {
+        patches::note(ledger, (gfid, piece), edit.changed(size), before, after)?;
+    }
+    let sum = match verdict {
+        Verdict::Good => after,
+        Verdict::Provisional => provisional(after),
+        Verdict::Unconfirmed => CHANGED,
+        Verdict::Damaged => POISON,
+        Verdict::Unknown => UNKNOWN,
+    };
+    let is_served = verdict.is_served();
+    Ok(Edge { piece, sum, is_served, is_in_doubt: !is_served && !ledger.candidates_of(gfid, piece)?.is_empty() })
 }
 
 fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepared: &Prepared) -> Result<(), Errno> {
-    let Prepared { pieces, edges, new_size } = prepared;
-    let mut edges = edges.clone();
-    for (piece, verdict) in edges.iter_mut().filter(|(_, verdict)| *verdict == Verdict::Damaged) {
-        // The edit may have brought the content that was expected, as the last of several resent ones does.
-        let expected = ledger.expected(gfid, &only(*piece))?[0];
-        if ledger.judge(gfid, *piece, expected, hash_piece(file, *piece, *new_size)) == Verdict::Good {
-            *verdict = Verdict::Good;
-        }
-    }
+    let Prepared { pieces, edges, written, new_size } = prepared;
+    ledger.candidates.forget(gfid, pieces.clone());
+    ledger.header.state.doubts.unverified.remove(gfid, prepared.replaced());
     let (mut rewritten, sums) = (ledger.marked(gfid, pieces.clone()), &mut ledger.sums);
     ledger.rows.update(gfid, |row| {
         row.size = *new_size;
         match edit {
-            Edit::Write(offset, data) => {
+            Edit::Write(offset, _) => {
                 sums.clear(gfid, row, pieces.start..offset / PIECE_BYTES);
-                sums.set(gfid, row, offset / PIECE_BYTES, &written_sums(offset, data));
+                sums.set(gfid, row, offset / PIECE_BYTES, written);
             }
             Edit::Allocate(..) | Edit::Resize(_) => sums.clear(gfid, row, pieces.clone()),
         }
-        for (piece, verdict) in edges {
-            let sum = match verdict {
-                Verdict::Good => hash_piece(file, piece, *new_size),
-                Verdict::Damaged => POISON,
-                Verdict::Unknown => UNKNOWN,
-            };
+        for &Edge { piece, sum, is_served, is_in_doubt } in edges {
             match sum {
                 UNKNOWN => row.unknown.insert(only(piece)),
                 _ => sums.set(gfid, row, piece, &[sum]),
             }
-            if verdict == Verdict::Damaged {
+            if is_in_doubt {
+                row.doubt(only(piece));
+            }
+            if !is_served {
                 rewritten.remove(only(piece));
             }
         }
@@ -345,10 +384,16 @@ fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepare
 }
 
 /// After a failed edit, its pieces may have the old content, the new one or a mixture.
-fn give_up(ledger: &mut Ledger, gfid: &Gfid, file: &File, prepared: &Prepared) -> Result<(), Errno> {
-    ledger.rows.update(gfid, |row| match prepared.new_size == row.size {
-        true => row.forget(prepared.pieces.clone()),
-        false => row.forget(prepared.pieces.start..ALL.end),
+fn give_up(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepared: &Prepared) -> Result<(), Errno> {
+    let keeps_candidates = ledger.header.state.doubts.is_on;
+    if keeps_candidates {
+        ledger.epochs.doubts = ledger.epochs.in_sync;
+        ledger.candidates.add(&prepared.record(gfid, edit));
+        ledger.candidates.take_size(gfid);
+    }
+    ledger.rows.update(gfid, |row| {
+        let pieces = prepared.pieces.start..if prepared.new_size == row.size { prepared.pieces.end } else { ALL.end };
+        if keeps_candidates { row.doubt(pieces) } else { row.forget(pieces) }
     })?;
     ledger.size_for_reader(gfid, file).map(drop)
 }

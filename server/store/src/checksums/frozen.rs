@@ -144,11 +144,13 @@ impl FrozenFile {
     /// Reads some pieces and their checksums.
     pub fn sample(&self, pieces: &Range<u64>) -> Result<Sample, Errno> {
         let (actual_size, expected_size) = self.sizes()?;
-        Ok(Sample {
-            actual_size,
-            expected_size,
-            pieces: self.sums(pieces)?.into_iter().zip(self.read(pieces)?).collect(),
-        })
+        let mut sampled: Vec<(Sum, Bytes)> = self.sums(pieces)?.into_iter().zip(self.read(pieces)?).collect();
+        // The snapshot of a subvolume keeps the pieces that were in doubt.
+        for (piece, (sum, data)) in pieces.clone().zip(&mut sampled).filter(|(_, (sum, _))| *sum == UNKNOWN) {
+            let found = if data.is_empty() { UNKNOWN } else { sum_of(data) };
+            *sum = self.checksums.run(|ledger| ledger.sum_for_image(&self.gfid, piece, found))?.unwrap_or(UNKNOWN);
+        }
+        Ok(Sample { actual_size, expected_size, pieces: sampled })
     }
 
     /// Verifies the next data from an offset on. It skips the blocks that are shared with `intact`, the same file in another

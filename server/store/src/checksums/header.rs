@@ -5,6 +5,7 @@
 //! its header. It exposes an old copy of the ledger, and removing it revokes the ledger in one step.
 
 use super::directory::Directory;
+use super::doubts::Doubts;
 use super::intents::{Intents, Target, Use, WideIntents};
 use super::marks::{Marks, WrongSizes};
 use super::patches::Patches;
@@ -22,7 +23,7 @@ const STAMP_XATTR: &str = "trusted.brickfs.ledger";
 const VERSION: u8 = 1;
 const COPIES: [&str; 2] = ["header-0", "header-1"];
 const PLACE: &str = "header";
-/// Seals the extended form, which is the state followed by the intents and the progress.
+/// Seals the extended form, which is the state followed by the intents, the progress, and what release 0.5.0 adds.
 const EXTENDED_PLACE: &str = "header/extended";
 
 /// How complete the stored tables are.
@@ -59,16 +60,19 @@ pub struct State {
     pub unreadable: Marks,
     pub wrong_sizes: WrongSizes,
     pub patches: Patches,
+    #[serde(skip)]
+    pub doubts: Doubts,
 }
 
 impl State {
     /// With `is_wide`, the intents are stored without their regions, which takes less space.
     fn encode(&self, dir: &Directory, is_wide: bool) -> Result<Vec<u8>, Errno> {
         let wide = || State { wide_intents: self.intents.to_wide(), ..self.clone() };
+        let rest = (&self.doubts, self.patches.details());
         let mut bytes = match self.is_extended {
             false => dir.encode(PLACE, &wide()),
-            true if is_wide => dir.encode(EXTENDED_PLACE, &(wide(), None::<Intents>, self.progress)),
-            true => dir.encode(EXTENDED_PLACE, &(self, Some(&self.intents), self.progress)),
+            true if is_wide => dir.encode(EXTENDED_PLACE, &(wide(), None::<Intents>, self.progress, rest)),
+            true => dir.encode(EXTENDED_PLACE, &(self, Some(&self.intents), self.progress, rest)),
         }?;
         // With a constant size, a sync does not wait for the file system's journal.
         bytes.resize(bytes.len().next_multiple_of(4096), 0);
@@ -76,8 +80,12 @@ impl State {
     }
 
     fn decode(dir: &Directory, bytes: &[u8]) -> Option<State> {
-        let (mut state, intents) = match dir.decode::<(State, Option<Intents>, Progress)>(EXTENDED_PLACE, bytes) {
-            Some((state, intents, progress)) => (State { progress, is_extended: true, ..state }, intents),
+        let (mut state, intents) = match dir.decode_pair::<(State, Option<Intents>, Progress), _>(EXTENDED_PLACE, bytes)
+        {
+            Some(((mut state, intents, progress), (doubts, details))) => {
+                state.patches.set_details(details);
+                (State { progress, doubts, is_extended: true, ..state }, intents)
+            }
             None => (dir.decode(PLACE, bytes)?, None),
         };
         state.intents = intents.unwrap_or_else(|| Intents::from_wide(std::mem::take(&mut state.wide_intents)));

@@ -2,8 +2,10 @@
 //!
 //! An error of a method here is an error of the ledger, never of a user's file.
 
-use super::backlog::Backlog;
+use super::backlog::{self, Backlog};
+use super::candidates::Candidates;
 use super::directory::{Directory, LEDGER, UNFINISHED, names};
+use super::doubts::Epochs;
 use super::header::{Header, Progress};
 use super::intents::Target;
 use super::journal::Journal;
@@ -12,6 +14,7 @@ use super::objects;
 use super::pieces::{
     ALL, PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, bytes_of, length_in, only, pieces_of, sum_of,
 };
+use super::recent::{Item, Recent};
 use super::rows::{Encoded, Rows};
 use super::sums::Sums;
 use super::table::{PARTS_DIR, Row, TableId};
@@ -25,11 +28,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// What a piece's checksum says of its content.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
+    /// It matches its checksum, or a candidate.
     Good,
+    /// It is known to be wrong.
     Damaged,
+    /// There is nothing to compare it with.
     Unknown,
+    /// It is in doubt, and matches no candidate.
+    Unconfirmed,
+    /// It is a valid version of a piece that is in doubt on another replica. A third one may have another valid version.
+    Provisional,
+}
+
+impl Verdict {
+    /// Whether programs may read the piece.
+    pub fn is_served(self) -> bool {
+        matches!(self, Verdict::Good | Verdict::Unknown)
+    }
 }
 
 /// The checksums of one brick.
@@ -43,12 +60,25 @@ pub struct Ledger {
     /// See `Checksums::take_found`.
     pub found: Marks,
     pub repaired_pieces: u64,
+    /// The unconfirmed pieces that a repair has found right.
+    pub confirmed_pieces: u64,
+    pub recent: Recent,
+    pub candidates: Candidates,
+    pub epochs: Epochs,
+    /// The pieces that were found unconfirmed or provisional. After a restart, the background work finds them again.
+    pub unconfirmed: Marks,
+    /// See `Checksums::waive_absent`.
+    pub waived: BTreeSet<Gfid>,
     journal: Journal,
     /// The deleted files whose rows may still be on the disk, each with the period of the deletion.
     deleted: BTreeMap<Gfid, u64>,
     period: u64,
     /// The position of the walk that the running checkpoint covers.
     covered_walk: Option<Position>,
+    /// It covers all that the last crash has outdated.
+    covers_crash: bool,
+    /// It leaves no piece in doubt.
+    ends_doubts: bool,
     /// The header on the disk says that the brick is in use.
     is_active: bool,
 }
@@ -64,10 +94,18 @@ impl Ledger {
             found_pieces: 0,
             found: Marks::default(),
             repaired_pieces: 0,
+            confirmed_pieces: 0,
+            recent: Recent::new(dir.clone(), &[], 0),
+            candidates: Candidates::default(),
+            epochs: Epochs::default(),
+            unconfirmed: Marks::default(),
+            waived: BTreeSet::new(),
             journal: Journal::new(dir.clone())?,
             deleted: BTreeMap::new(),
             period: 0,
             covered_walk: None,
+            covers_crash: false,
+            ends_doubts: false,
             is_active: false,
             dir,
         })
@@ -82,11 +120,12 @@ impl Ledger {
         Ok(ledger)
     }
 
-    /// Opens a ledger, and drops the checksums that the last process may have outdated.
+    /// Opens a ledger, and puts in doubt what the last process may have changed.
     pub fn open(header: Header, lost_power: bool) -> Result<Ledger, Errno> {
         let names = names(&header.dir().dot, LEDGER)?;
         let mut ledger = Ledger::new(header, names.iter().filter_map(|name| TableId::parse_top(name)).collect())?;
         names.iter().filter(|name| name.ends_with(UNFINISHED)).try_for_each(|name| ledger.dir.remove(name))?;
+        ledger.read_log(&names);
         let journaled = if lost_power { None } else { ledger.journal.resume() };
         let (state, tables) = (&ledger.header.state, ledger.rows.stored_count());
         let is_closed = state.closed_with.is_some() || state.progress.is_closed;
@@ -116,11 +155,23 @@ impl Ledger {
         Ok(ledger)
     }
 
+    fn read_log(&mut self, names: &[String]) {
+        let doubts = &mut self.header.state.doubts;
+        self.recent = Recent::new(self.dir.clone(), names, doubts.first_segment);
+        if doubts.is_on {
+            self.rows.keep_candidates();
+            doubts.has_stale_candidates |= !self.recent.read_into(doubts.first_segment, &mut self.candidates);
+            doubts.has_stale_candidates |= doubts.has_gap;
+        }
+    }
+
     /// The ledger of a sealed image. It neither writes nor hashes, so it can be open several times. Checksums that are lost
     /// count as `POISON`, because computing them again would make damaged data valid.
     pub fn frozen(header: Header) -> Result<Ledger, Errno> {
         let mut ledger = Ledger::new(header, BTreeSet::new())?;
         ledger.rows.freeze();
+        let segment = [super::recent::name_of(ledger.header.state.doubts.first_segment)];
+        ledger.read_log(&segment);
         ledger.backlog.walk_from(ledger.header.state.progress.walk);
         ledger.is_active = true;
         Ok(ledger)
@@ -165,7 +216,11 @@ impl Ledger {
     pub fn walk_from(&mut self, position: Option<Position>) {
         self.backlog.walk_from(position);
         (self.header.state.progress.walk, self.covered_walk) = (position, position);
-        // The next change or checkpoint saves the header first.
+        self.save_before_next_change();
+    }
+
+    /// Makes the next change or checkpoint save the header first.
+    pub fn save_before_next_change(&mut self) {
         self.is_active = false;
     }
 
@@ -184,6 +239,13 @@ impl Ledger {
         self.period += 1;
         self.journal.begin_period(self.backlog.unsettled());
         self.covered_walk = self.backlog.position();
+        self.covers_crash = self.rows.outdated().is_none();
+        self.ends_doubts = backlog::knows_all_doubts(self) && self.rows.totals().unknown_bytes == 0;
+        if self.ends_doubts {
+            self.candidates.retain(|_| false);
+        }
+        self.recent.begin_checkpoint(&self.candidates);
+        self.store_gap()?;
         let tables = self.rows.snapshot(self.header.state.is_extended)?;
         if self.header.state.progress.least_tables > self.rows.stored_count() {
             self.header.state.progress.least_tables = self.rows.stored_count();
@@ -200,6 +262,13 @@ impl Ledger {
         self.deleted.retain(|_, period| *period == self.period);
         let state = &mut self.header.state;
         state.progress = Progress { walk: self.covered_walk, least_tables: self.rows.stored_count(), is_closed: false };
+        state.doubts.first_segment = self.recent.end_checkpoint();
+        state.doubts.has_gap = self.recent.has_gap();
+        state.doubts.has_stale_candidates &= !self.ends_doubts;
+        if !self.covers_crash {
+            // The next process has to start from the same intents.
+            return Ok(());
+        }
         state.intents.retire_before(self.period.saturating_sub(idle_periods));
         self.journal.trim()
     }
@@ -240,7 +309,11 @@ impl Ledger {
 
     /// Ensures that a crash does not attach the row of a deleted file to a new one with the same gfid.
     pub fn announce_new(&mut self, gfid: &Gfid) -> Result<(), Errno> {
-        if self.deleted.contains_key(gfid) { self.announce(gfid, ALL) } else { Ok(()) }
+        if !self.deleted.contains_key(gfid) {
+            return Ok(());
+        }
+        self.announce(gfid, ALL)?;
+        self.log(&(gfid.0, vec![Item::Unknown(ALL)]))
     }
 
     /// Forgets a file.
@@ -257,6 +330,9 @@ impl Ledger {
                 self.sums.remove(gfid);
             }
         }
+        self.candidates.forget(gfid, ALL);
+        self.unconfirmed.remove(gfid, ALL);
+        self.header.state.doubts.unverified.remove(gfid, ALL);
         self.header.clear_wrong_size(gfid)?;
         if self.header.state.marks.remove(gfid, ALL) | self.header.state.unreadable.remove(gfid, ALL) {
             self.header.save()
@@ -289,24 +365,36 @@ impl Ledger {
         }
     }
 
-    /// Takes a file's actual size as right, unless it is known to be wrong. The affected pieces lose their checksums.
+    /// Takes a file's actual size as right, unless it is known to be wrong. New pieces have no checksums.
     pub fn adopt_size(&mut self, gfid: &Gfid, file: &File, actual: u64) -> Result<(), Errno> {
         let size = self.header.corrected_size(gfid, actual);
         let old = self.rows.get(gfid)?.map(|row| row.size);
-        let (first, end) = (old.unwrap_or(0).min(size) / PIECE_BYTES, size.div_ceil(PIECE_BYTES));
-        match old {
-            None => self.announce_new(gfid)?,
-            Some(old) if old <= size && !old.is_multiple_of(PIECE_BYTES) => {
-                _ = self.check_piece(gfid, first, hash_piece(file, first, old))?
-            }
-            Some(_) => {}
+        let (kept, end) = (old.unwrap_or(0).min(size), size.div_ceil(PIECE_BYTES));
+        let (last, doubts) = (kept / PIECE_BYTES, &self.header.state.doubts);
+        let logged_size = self.candidates.take_size(gfid).filter(|_| !doubts.has_stale_candidates);
+        let keeps_last = doubts.is_on && !kept.is_multiple_of(PIECE_BYTES);
+        if old.is_none() {
+            self.announce_new(gfid)?;
+        } else if old == Some(kept) && !kept.is_multiple_of(PIECE_BYTES) && self.candidates_of(gfid, last)?.is_empty() {
+            self.check_piece(gfid, last, hash_piece(file, last, kept))?;
         }
         self.header.state.marks.remove(gfid, size.max(actual).div_ceil(PIECE_BYTES)..ALL.end);
         self.rows.update(gfid, |row| {
+            let has_sum = keeps_last && (row.doubted.contains(last) || !row.unknown.contains(last));
+            let candidate = has_sum.then(|| self.sums.stored(gfid, row, &only(last)));
             row.size = size;
-            row.unknown.remove(end..ALL.end);
-            row.forget(first..end);
-        })
+            row.trust(end..ALL.end);
+            row.forget(last..end);
+            if let Some(candidate) = candidate {
+                self.sums.set(gfid, row, last, &candidate);
+                row.doubt(only(last));
+            }
+        })?;
+        let is_unlogged = self.candidates.first_written(gfid, last..end).is_none();
+        match logged_size.or(is_unlogged.then_some(kept)) {
+            Some(known) if known < size => self.forget_appended(gfid, file, known),
+            _ => Ok(()),
+        }
     }
 
     /// The checksums of some pieces. Those of a lost page are queued for hashing.
@@ -329,19 +417,10 @@ impl Ledger {
         Ok(sums)
     }
 
-    /// Compares a piece's checksums. Where the ledger has none, its mark decides.
-    pub fn judge(&self, gfid: &Gfid, piece: u64, expected: Sum, found: Sum) -> Verdict {
-        match expected == UNKNOWN || found == UNKNOWN {
-            true if self.header.state.marks.count(gfid, only(piece)) == 0 => Verdict::Unknown,
-            false if expected == found => Verdict::Good,
-            _ => Verdict::Damaged,
-        }
-    }
-
     /// Verifies one piece whose checksum is about to be dropped. Damage is marked durably.
     pub fn check_piece(&mut self, gfid: &Gfid, piece: u64, found: Sum) -> Result<Verdict, Errno> {
         let expected = self.expected(gfid, &only(piece))?[0];
-        let verdict = self.judge(gfid, piece, expected, found);
+        let verdict = self.assess(gfid, piece, found)?;
         if verdict == Verdict::Damaged && expected != POISON {
             self.mark(gfid, only(piece));
             self.header.save()?;
@@ -351,22 +430,29 @@ impl Ledger {
 
     pub fn mark(&mut self, gfid: &Gfid, pieces: Range<u64>) {
         let is_first = self.header.state.marks.count(gfid, ALL) == 0;
+        #[cfg(any(test, feature = "simulated"))]
+        let new = {
+            let mut new = Ranges::default();
+            new.insert(pieces.clone());
+            self.header.state.marks.within(gfid, pieces.clone()).into_iter().for_each(|old| new.remove(old));
+            new
+        };
         let count = self.header.state.marks.insert(gfid, pieces.clone());
         self.found_pieces += count;
         if count > 0 {
             self.found.insert(gfid, pieces.clone());
+            #[cfg(any(test, feature = "simulated"))]
+            new.within(ALL).for_each(|new| crate::sim::disk::note_mark(&self.dir.dot, *gfid, bytes_of(&new)));
         }
-        #[cfg(any(test, feature = "simulated"))]
-        crate::sim::disk::note_mark(&self.dir.dot, *gfid, bytes_of(&pieces));
         if is_first && count > 0 {
             tracing::warn!(%gfid, bytes = ?bytes_of(&pieces), "a file does not match its checksums");
         }
     }
 
-    /// The damaged and the unreadable among some pieces.
+    /// The damaged, the unreadable and the unconfirmed among some pieces.
     pub fn marked(&self, gfid: &Gfid, pieces: Range<u64>) -> Ranges {
         let mut all = Ranges::default();
-        for marks in [&self.header.state.marks, &self.header.state.unreadable] {
+        for marks in [&self.header.state.marks, &self.header.state.unreadable, &self.unconfirmed] {
             marks.within(gfid, pieces.clone()).into_iter().for_each(|marked| all.insert(marked));
         }
         all
@@ -377,7 +463,8 @@ impl Ledger {
     pub fn unmark_rewritten(&mut self, gfid: &Gfid, rewritten: &Ranges) -> Result<(), Errno> {
         let mut was_marked = false;
         for pieces in rewritten.all() {
-            self.header.state.patches.remove_all(gfid, pieces);
+            was_marked |= self.header.state.patches.remove_all(gfid, pieces);
+            self.unconfirmed.remove(gfid, pieces.clone());
             was_marked |= self.header.state.unreadable.remove(gfid, pieces.clone());
             was_marked |= self.header.state.marks.remove(gfid, pieces.clone());
         }
@@ -394,7 +481,11 @@ impl Ledger {
 
 /// The checksum of the part of a piece that lies below `size`; `UNKNOWN` if it cannot be read.
 pub fn hash_piece(file: &File, piece: u64, size: u64) -> Sum {
-    let mut data = [0; PIECE];
-    let read = file.read_up_to(&mut data[..length_in(&only(piece), size) as usize], piece * PIECE_BYTES);
-    read.map_or(UNKNOWN, |_| sum_of(&data))
+    read_piece(file, piece, size).map_or(UNKNOWN, |data| sum_of(&data))
+}
+
+/// That part itself, padded with zeros.
+pub fn read_piece(file: &File, piece: u64, size: u64) -> Option<Vec<u8>> {
+    let mut data = vec![0; PIECE];
+    file.read_up_to(&mut data[..length_in(&only(piece), size) as usize], piece * PIECE_BYTES).ok().map(|_| data)
 }

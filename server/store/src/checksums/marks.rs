@@ -56,8 +56,12 @@ impl Marks {
     }
 
     pub fn is_full_for(&self, gfid: &Gfid) -> bool {
-        self.0.get(&gfid.0).is_some_and(|marked| marked.all().len() >= FILE_RANGES_MAX)
-            || self.0.values().map(|marked| marked.all().len()).sum::<usize>() >= RANGES_MAX
+        !self.has_room(gfid, 1)
+    }
+
+    fn has_room(&self, gfid: &Gfid, ranges: usize) -> bool {
+        self.0.get(&gfid.0).is_none_or(|marked| marked.all().len() + ranges <= FILE_RANGES_MAX)
+            && self.0.values().map(|marked| marked.all().len()).sum::<usize>() + ranges <= RANGES_MAX
     }
 
     /// Returns the number of new marks.
@@ -68,6 +72,24 @@ impl Marks {
         let before = self.count(gfid, ALL);
         self.0.entry(gfid.0).or_default().insert(pieces);
         self.count(gfid, ALL) - before
+    }
+
+    /// The same, but if the marks are too many, those of the file become one range.
+    pub fn insert_or_widen(&mut self, gfid: &Gfid, pieces: Range<u64>) {
+        if self.is_full_for(gfid)
+            && let Some(marked) = self.0.get_mut(&gfid.0)
+        {
+            marked.insert(pieces.clone());
+            marked.coarsen(1);
+        }
+        self.insert(gfid, pieces);
+    }
+
+    /// Drops all other marks, unless there is room for those of some pieces.
+    pub fn make_room(&mut self, gfid: &Gfid, pieces: Range<u64>) {
+        if !self.has_room(gfid, (pieces.end - pieces.start).div_ceil(2) as usize) {
+            std::mem::take(self).within(gfid, pieces).into_iter().for_each(|kept| _ = self.insert(gfid, kept));
+        }
     }
 
     /// Returns whether any of the pieces was marked.

@@ -3,6 +3,8 @@
 //! | Module | Job |
 //! |---|---|
 //! | `edits`, `verify` | update the checksums with each change, and compare them with each read |
+//! | `doubts`, `candidates` | judge the pieces that a crash may have changed |
+//! | `exchange` | passes such pieces, and damaged ones, between replicas |
 //! | `bad_blocks` | lets a change pass a block that the disk cannot read |
 //! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
@@ -11,15 +13,18 @@
 //! | `upkeep`, `backlog`, `walk` | checkpoints, and the background work that completes the ledger |
 //! | `ledger` | the open ledger and its recovery |
 //! | `rows`, `intents` | the cache of tables, and the write intents in the header |
-//! | `table`, `sums`, `header`, `journal` | its four kinds of files |
+//! | `table`, `sums`, `header`, `journal`, `recent` | its five kinds of files |
 //!
 //! The order of locks is: the shard's, `Shared::upkeep`, `Shared::intents`, `Shared::slot`.
 
 mod backlog;
 mod bad_blocks;
+mod candidates;
 mod cloning;
 mod directory;
+mod doubts;
 mod edits;
+mod exchange;
 pub mod frozen;
 mod header;
 mod intents;
@@ -30,6 +35,7 @@ pub(super) mod objects;
 mod patches;
 mod pieces;
 pub mod received;
+mod recent;
 mod rows;
 pub mod samples;
 mod sums;
@@ -46,11 +52,15 @@ use crate::fs::{self, File};
 use crate::images::btrfs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+pub use doubts::Epochs;
+pub use exchange::Inspected;
+pub(crate) use exchange::Received;
 use header::Header;
 use ledger::Ledger;
+pub use ledger::Verdict;
 use marks::{Marks, WrongSizes};
 pub use patches::Patch;
-use pieces::{ALL, only};
+use pieces::ALL;
 pub use pieces::{PIECE_BYTES, Sum, bytes_of, pieces_of, sum_of};
 use rustix::fs::{AtFlags, OFlags};
 use std::collections::BTreeSet;
@@ -127,6 +137,10 @@ struct Slot {
     kept_sizes: WrongSizes,
     /// See `Checksums::allow_extended_forms`.
     may_extend: bool,
+    /// See `Checksums::allow_doubts`.
+    may_doubt: bool,
+    /// `None` without replicas.
+    epochs: Option<Epochs>,
     problem: Option<String>,
 }
 
@@ -233,6 +247,8 @@ impl Checksums {
             kept: Marks::default(),
             kept_sizes: WrongSizes::default(),
             may_extend: false,
+            may_doubt: false,
+            epochs: None,
             problem: None,
         });
         let (upkeep, intents, is_last_copy) = Default::default();
@@ -263,7 +279,7 @@ impl Checksums {
 
     /// What a snapshot of the brick's subvolume will lack of the ledger. No data may change until that is taken.
     pub fn unsaved(&self) -> Result<Unsaved, Errno> {
-        self.drop_outdated()?;
+        self.drop_outdated(u64::MAX)?;
         Ok(self.with(Unsaved::of).transpose()?.unwrap_or_default())
     }
 
@@ -320,18 +336,24 @@ impl Checksums {
         }
     }
 
-    /// `Status::repaired_pieces`, without the cost of the other figures.
+    /// The pieces that repairs have replaced or confirmed since the ledger was opened.
     pub fn repaired_pieces(&self) -> u64 {
-        self.with(|ledger| ledger.repaired_pieces).unwrap_or(0)
+        self.with(|ledger| ledger.repaired_pieces + ledger.confirmed_pieces).unwrap_or(0)
     }
 
-    /// The ranges that are marked as damaged or unreadable, in ascending order.
+    /// The ranges that are marked as damaged, unreadable or unconfirmed, in ascending order.
     pub fn damaged(&self) -> Vec<(Gfid, Range<u64>)> {
         let mut all = Vec::new();
         self.with(|ledger| {
-            for gfid in
-                BTreeSet::from_iter(ledger.header.state.marks.files().chain(ledger.header.state.unreadable.files()))
-            {
+            for gfid in BTreeSet::from_iter(
+                ledger
+                    .header
+                    .state
+                    .marks
+                    .files()
+                    .chain(ledger.header.state.unreadable.files())
+                    .chain(ledger.unconfirmed.files()),
+            ) {
                 all.extend(ledger.marked(&gfid, ALL).all().iter().map(|pieces| (gfid, bytes_of(pieces))));
             }
         });
@@ -374,7 +396,6 @@ impl Checksums {
 
     /// The checksum that the piece at an offset should have, if that is known.
     pub fn known_sum(&self, gfid: &Gfid, offset: u64) -> Option<Sum> {
-        let sums = self.run(|ledger| ledger.expected(gfid, &only(offset / PIECE_BYTES))).ok()??;
-        Some(sums[0]).filter(|sum| ![pieces::UNKNOWN, pieces::POISON].contains(sum))
+        self.run(|ledger| ledger.right_sum(gfid, offset / PIECE_BYTES)).ok()??
     }
 }

@@ -3,10 +3,11 @@
 //! changed since, and what they were.
 //!
 //! A copy is intact if it matches that checksum, either as it is or with the changes undone. With the changed bytes it is
-//! then the right content. A power loss can drop a checksum too, so every damaged piece starts with an empty patch.
+//! then the right content. Before cluster version 9 a power loss drops checksums, so every damaged piece starts with an
+//! empty patch.
 
 use super::Checksums;
-use super::ledger::Ledger;
+use super::ledger::{Ledger, read_piece};
 use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, only, sum_of};
 use crate::feed::Edit;
 use crate::fs::File;
@@ -28,6 +29,34 @@ struct Undo {
     original: Vec<u8>,
     /// The changed bytes, counted from the start of the piece.
     changed: Ranges,
+    #[serde(skip)]
+    details: Details,
+}
+
+/// What release 0.5.0 adds to a stored patch.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Details {
+    /// The epoch of the first change. A replica that was in sync then has the other bytes.
+    since: Option<u64>,
+    /// The changed bytes before the last change, which a crash may have prevented.
+    changed_before: Option<Ranges>,
+}
+
+impl Undo {
+    fn new(base: Sum, original: Vec<u8>, since: Option<u64>) -> Undo {
+        Undo { base, original, changed: Ranges::default(), details: Details { since, changed_before: None } }
+    }
+
+    /// Leaves out the changes that the piece does not have. `None` if it has been damaged again.
+    fn as_found(mut self, [before, after]: [Sum; 2], found: Sum) -> Option<Undo> {
+        self.changed = match found {
+            _ if found == after => self.changed,
+            _ if found == before => self.details.changed_before.clone()?,
+            _ if self.changed.is_empty() || found == sum_of(&self.original) => Ranges::default(),
+            _ => return None,
+        };
+        Some(self)
+    }
 }
 
 /// A brick's changed damaged pieces. Each has the checksums of its damaged content before and after the last change, which
@@ -36,14 +65,29 @@ struct Undo {
 pub struct Patches(BTreeMap<([u8; 16], u64), (Undo, [Sum; 2])>);
 
 impl Patches {
-    /// Forgets the changes of a piece, because the changed bytes were damaged themselves.
-    pub fn remove(&mut self, gfid: &Gfid, piece: u64) {
+    /// Forgets the changes of a piece, or takes those that come with another replica's bytes.
+    pub fn replace(&mut self, gfid: &Gfid, piece: u64, patch: Option<&Patch>) {
         self.0.remove(&(gfid.0, piece));
+        if let Some(Patch { undo, current }) = patch
+            .filter(|it| self.0.len() < PATCHES_MAX && it.current.len() <= PIECE && it.undo.original.len() <= PIECE)
+        {
+            self.0.insert((gfid.0, piece), (undo.clone(), [sum_of(current); 2]));
+        }
     }
 
-    /// Forgets the pieces that have new content.
-    pub fn remove_all(&mut self, gfid: &Gfid, pieces: &Range<u64>) {
+    pub fn details(&self) -> Vec<&Details> {
+        self.0.values().map(|(undo, _)| &undo.details).collect()
+    }
+
+    pub fn set_details(&mut self, all: Vec<Details>) {
+        self.0.values_mut().zip(all).for_each(|((undo, _), details)| undo.details = details);
+    }
+
+    /// Forgets the pieces that have new content, and returns whether there were any.
+    pub fn remove_all(&mut self, gfid: &Gfid, pieces: &Range<u64>) -> bool {
+        let count = self.0.len();
         self.0.retain(|(of, piece), _| *of != gfid.0 || !pieces.contains(piece));
+        self.0.len() < count
     }
 }
 
@@ -57,18 +101,32 @@ pub struct Patch {
 impl Patch {
     /// The right content of the piece, if `copy` is intact.
     pub fn apply(&self, copy: &[u8]) -> Option<Vec<u8>> {
-        let with_bytes_of = |source: &[u8]| {
-            let mut piece = copy.to_vec();
-            piece.resize(PIECE, 0);
-            for range in self.undo.changed.all().iter().map(|range| range.start as usize..range.end as usize) {
-                piece.get_mut(range.clone())?.copy_from_slice(source.get(range)?);
-            }
-            Some(piece)
-        };
-        let is_intact = [sum_of(copy), sum_of(&with_bytes_of(&self.undo.original)?)].contains(&self.undo.base);
-        let mut right = with_bytes_of(&self.current).filter(|_| is_intact)?;
-        right.truncate(copy.len());
-        Some(right)
+        let undone = self.with_bytes_of(copy, &self.undo.original)?;
+        self.apply_unchecked(copy).filter(|_| [sum_of(copy), sum_of(&undone)].contains(&self.undo.base))
+    }
+
+    /// The same for a copy whose unchanged bytes are known to be right.
+    pub fn apply_unchecked(&self, copy: &[u8]) -> Option<Vec<u8>> {
+        self.with_bytes_of(copy, &self.current)
+    }
+
+    fn with_bytes_of(&self, copy: &[u8], source: &[u8]) -> Option<Vec<u8>> {
+        let mut piece = copy.to_vec();
+        piece.resize(PIECE, 0);
+        for range in self.undo.changed.all().iter().map(|range| range.start as usize..range.end as usize) {
+            piece.get_mut(range.clone())?.copy_from_slice(source.get(range)?);
+        }
+        Some(piece)
+    }
+
+    /// Whether any byte has changed since the damage.
+    pub fn has_changes(&self) -> bool {
+        !self.undo.changed.is_empty()
+    }
+
+    /// A replica that was in sync in this epoch or later has the unchanged bytes.
+    pub fn since(&self) -> Option<u64> {
+        self.undo.details.since
     }
 
     /// Whether the bytes of a range of the file that lie in this piece were all written after its damage.
@@ -83,14 +141,9 @@ fn within(piece_offset: u64, range: Range<u64>) -> Range<u64> {
     start..end
 }
 
-fn read_piece(file: &File, piece: u64) -> Option<Vec<u8>> {
-    let mut data = vec![0; PIECE];
-    file.read_up_to(&mut data, piece * PIECE_BYTES).ok().map(|_| data)
-}
-
 fn drop_unmarked(ledger: &mut Ledger) {
     let state = &mut ledger.header.state;
-    let marks = [&state.marks, &state.unreadable];
+    let marks = [&state.marks, &state.unreadable, &ledger.unconfirmed];
     state.patches.0.retain(|(gfid, piece), _| marks.iter().any(|it| it.count(&Gfid(*gfid), only(*piece)) > 0));
 }
 
@@ -102,29 +155,17 @@ pub fn begin(ledger: &mut Ledger, gfid: &Gfid, file: Option<&File>, pieces: Rang
         if patches.len() >= PATCHES_MAX || patches.contains_key(&(gfid.0, piece)) || [UNKNOWN, POISON].contains(&base) {
             continue;
         }
-        let content = file.and_then(|file| read_piece(file, piece));
+        let content = file.and_then(|file| read_piece(file, piece, u64::MAX));
         let sum = content.as_deref().map_or(UNKNOWN, sum_of);
-        let undo = Undo { base, original: content.unwrap_or_default(), changed: Ranges::default() };
+        let undo = Undo::new(base, content.unwrap_or_default(), ledger.epochs.in_sync);
         patches.extend((sum != base).then_some(((gfid.0, piece), (undo, [sum; 2]))));
     }
     Ok(())
 }
 
-/// Records an edit of a file of `size` that is about to change a part of a damaged piece.
-pub fn note(
-    ledger: &mut Ledger,
-    (gfid, file): (&Gfid, &File),
-    piece: u64,
-    edit: Edit<'_>,
-    size: u64,
-) -> Result<(), Errno> {
-    let base = ledger.expected(gfid, &only(piece))?[0];
-    drop_unmarked(ledger);
-    let state = &mut ledger.header.state;
-    let Some(before) = read_piece(file, piece) else {
-        return state.patches.0.remove(&(gfid.0, piece)).map_or(Ok(()), |_| ledger.header.save());
-    };
-    let (start, mut after) = (piece * PIECE_BYTES, before.clone());
+/// What an edit of a file of `size` makes of a whole piece.
+pub fn edited(piece: u64, before: &[u8], edit: Edit<'_>, size: u64) -> Vec<u8> {
+    let (start, mut after) = (piece * PIECE_BYTES, before.to_vec());
     let changed = within(start, edit.changed(size));
     after[changed.start as usize..changed.end as usize].fill(0);
     if let Edit::Write(offset, data) = edit {
@@ -132,12 +173,29 @@ pub fn note(
         let target = &mut after[written.start as usize..written.end as usize];
         target.copy_from_slice(&data[start.saturating_sub(offset) as usize..][..target.len()]);
     }
-    let sums = [sum_of(&before), sum_of(&after)];
-    let mut undo = match state.patches.0.remove(&(gfid.0, piece)) {
-        Some((undo, earlier)) if [UNKNOWN, POISON].contains(&base) && earlier.contains(&sums[0]) => undo,
-        _ => Undo { base, original: before, changed: Ranges::default() },
+    after
+}
+
+/// Records that an edit of the bytes `changed` is about to give a damaged or unconfirmed piece the checksum `after`.
+pub fn note(
+    ledger: &mut Ledger,
+    (gfid, piece): (&Gfid, u64),
+    changed: Range<u64>,
+    before: Vec<u8>,
+    after: Sum,
+) -> Result<(), Errno> {
+    let (base, is_in_doubt) = (ledger.right_sum(gfid, piece)?, !ledger.candidates_of(gfid, piece)?.is_empty());
+    let since = ledger.epochs.doubts.filter(|_| is_in_doubt && base.is_some()).or(ledger.epochs.in_sync);
+    drop_unmarked(ledger);
+    let (state, sums) = (&mut ledger.header.state, [sum_of(&before), after]);
+    let earlier = state.patches.0.remove(&(gfid.0, piece)).and_then(|(undo, known)| undo.as_found(known, sums[0]));
+    let mut undo = match earlier.filter(|undo| is_in_doubt || base.is_none_or(|base| base == undo.base)) {
+        Some(undo) if undo.changed.is_empty() => Undo { original: before, ..undo },
+        Some(undo) => undo,
+        None => Undo::new(base.unwrap_or(POISON), before, since),
     };
-    undo.changed.insert(changed);
+    undo.details.changed_before = Some(undo.changed.clone());
+    undo.changed.insert(within(piece * PIECE_BYTES, changed));
     if state.patches.0.len() >= PATCHES_MAX {
         // Unchanged pieces still have their checksums in the ledger.
         state.patches.0.retain(|_, (undo, _)| !undo.changed.is_empty());
@@ -151,11 +209,11 @@ pub fn note(
 
 impl Checksums {
     /// The changes of the damaged piece at an offset, if they are known and it has not been damaged again.
-    pub fn patch(&self, gfid: &Gfid, offset: u64) -> Option<Patch> {
+    /// `current` is its content, which is empty if the disk cannot read it.
+    pub fn patch(&self, gfid: &Gfid, offset: u64, current: &[u8]) -> Option<Patch> {
         let piece = offset / PIECE_BYTES;
         let (undo, sums) = self.with(|ledger| ledger.header.state.patches.0.get(&(gfid.0, piece)).cloned())??;
-        let current = read_piece(&self.open(gfid).ok()??, piece);
-        let is_same = sums.contains(&current.as_deref().map_or(UNKNOWN, sum_of));
-        is_same.then(|| Patch { undo, current: current.unwrap_or_default() })
+        let undo = undo.as_found(sums, if current.is_empty() { UNKNOWN } else { sum_of(current) })?;
+        Some(Patch { undo, current: [current, &[0; PIECE][current.len()..]].concat() })
     }
 }

@@ -111,10 +111,14 @@ impl Ranges {
         }
     }
 
+    pub fn smallest_gap(&self) -> Option<Range<u64>> {
+        self.0.windows(2).map(|it| it[0].end..it[1].start).min_by_key(|gap| gap.end - gap.start)
+    }
+
     /// Fills the smallest gaps until at most so many ranges are left.
     pub fn coarsen(&mut self, most: usize) {
         while self.0.len() > most
-            && let Some(gap) = self.0.windows(2).map(|it| it[0].end..it[1].start).min_by_key(|gap| gap.end - gap.start)
+            && let Some(gap) = self.smallest_gap()
         {
             self.insert(gap);
         }

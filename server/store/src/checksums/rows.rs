@@ -44,6 +44,8 @@ pub struct Rows {
     /// Of every top table that has been loaded.
     totals: BTreeMap<TableId, Totals>,
     outdated: BTreeMap<TableId, Outdated>,
+    /// Outdated checksums become candidates instead of being dropped.
+    keeps_candidates: bool,
     has_lost_table: bool,
     is_frozen: bool,
 }
@@ -63,6 +65,7 @@ impl Rows {
             oversized,
             totals,
             outdated,
+            keeps_candidates: false,
             has_lost_table: false,
             is_frozen: false,
         }
@@ -209,6 +212,16 @@ impl Rows {
         self.note_totals(id).map(|()| row)
     }
 
+    /// Makes the next two methods keep the checksums as candidates.
+    pub fn keep_candidates(&mut self) {
+        self.keeps_candidates = true;
+    }
+
+    /// Whether whole tables are still to be put in doubt, which makes all their rows dirty.
+    pub fn has_tables_to_doubt(&self) -> bool {
+        self.keeps_candidates && self.outdated.values().any(|outdated| !outdated.tables.is_empty())
+    }
+
     /// Drops the rows of a table before their first use. Only for the recovery, as is `forget_later`.
     pub fn discard_later(&mut self, table: TableId) {
         self.outdated.entry(TableId::top(table.top_number())).or_default().tables.insert(table);
@@ -221,7 +234,7 @@ impl Rows {
         }
     }
 
-    /// A top table that still has something to drop. A checkpoint has to use it first, because it ends the intents.
+    /// A top table that still has something to drop. No intent may end before that.
     pub fn outdated(&self) -> Option<TableId> {
         self.outdated.keys().next().copied()
     }
@@ -229,6 +242,10 @@ impl Rows {
     /// It can be repeated after an error.
     fn drop_outdated(&mut self, outdated: &Outdated) -> Result<(), Errno> {
         for table in &outdated.tables {
+            if self.keeps_candidates {
+                self.doubt_table(*table)?;
+                continue;
+            }
             // This ends at a table above it if that was only about to be split.
             let id = self.descend(&table.first(), |_, id| id == *table)?;
             self.begin_anew(id)?;
@@ -236,7 +253,18 @@ impl Rows {
         for (gfid, pieces) in &outdated.pieces {
             let Some(size) = self.get(gfid)?.map(|row| row.size) else { continue };
             let end = if pieces.end == ALL.end { ALL.end } else { pieces.end.min(size.div_ceil(PIECE_BYTES)) };
-            self.update(gfid, |row| row.forget(pieces.start..end))?;
+            let outdate = if self.keeps_candidates { Row::doubt } else { Row::forget };
+            self.update(gfid, |row| outdate(row, pieces.start..end))?;
+        }
+        Ok(())
+    }
+
+    fn doubt_table(&mut self, table: TableId) -> Result<(), Errno> {
+        let (mut next, is_within) = (Some(table.first()), |gfid: &Gfid| table.gfids().contains(&gfid.0));
+        while let Some(from) = next.filter(is_within) {
+            let (files, later) = self.list(&from, usize::MAX, |totals| totals.files > 0)?;
+            files.into_iter().filter(is_within).try_for_each(|gfid| self.update(&gfid, |row| row.doubt(ALL)))?;
+            next = later;
         }
         Ok(())
     }

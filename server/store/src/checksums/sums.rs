@@ -103,6 +103,13 @@ impl Sums {
 
     /// The checksums of some pieces. Those beyond the row's size mean nothing.
     pub fn get(&mut self, gfid: &Gfid, row: &Row, pieces: &Range<u64>) -> Vec<Sum> {
+        let mut sums = self.stored(gfid, row, pieces);
+        row.unknown.within(pieces.clone()).flatten().for_each(|piece| sums[(piece - pieces.start) as usize] = UNKNOWN);
+        sums
+    }
+
+    /// The same, including those that the row does not trust.
+    pub fn stored(&mut self, gfid: &Gfid, row: &Row, pieces: &Range<u64>) -> Vec<Sum> {
         let mut sums = vec![ZEROS; (pieces.end - pieces.start) as usize];
         sums.iter_mut().zip(row.head.iter().skip(pieces.start as usize)).for_each(|(sum, stored)| *sum = *stored);
         for page in row.pages.within(pages_of(pieces)).flatten() {
@@ -112,7 +119,6 @@ impl Sums {
         if let Some(index) = tail_in(row, pieces) {
             sums[index] = row.tail;
         }
-        row.unknown.within(pieces.clone()).flatten().for_each(|piece| sums[(piece - pieces.start) as usize] = UNKNOWN);
         sums
     }
 
@@ -130,7 +136,7 @@ impl Sums {
         if let Some(index) = tail_in(row, &pieces) {
             row.tail = sums[index];
         }
-        row.unknown.remove(pieces);
+        row.trust(pieces);
     }
 
     /// Records that any number of pieces are zeros. The row has its new size already.
@@ -155,7 +161,7 @@ impl Sums {
         if tail_in(row, &pieces).is_some() {
             row.tail = ZEROS;
         }
-        row.unknown.remove(pieces);
+        row.trust(pieces);
     }
 
     /// Deletes the pages of a file. The next walk deletes a file that this leaves behind.

@@ -33,6 +33,9 @@ pub struct Row {
     pub size: u64,
     /// The pieces without checksums. If they reach to the end of `ALL`, the size is unknown too.
     pub unknown: Ranges,
+    /// Those of them whose stored checksums are still candidates. The table stores these after its rows.
+    #[serde(skip)]
+    pub doubted: Ranges,
     /// The checksums of the first pieces.
     pub head: Vec<Sum>,
     /// The checksum of a partial last piece. After a crash, its page may have that of a later append.
@@ -56,12 +59,36 @@ impl Row {
 
     /// Drops the checksums of some pieces.
     pub fn forget(&mut self, pieces: Range<u64>) {
+        self.doubted.remove(pieces.clone());
         self.unknown.insert(pieces);
         self.limit_unknown();
     }
 
+    /// Turns the checksums of some pieces into candidates.
+    pub fn doubt(&mut self, pieces: Range<u64>) {
+        let mut start = pieces.start;
+        for unknown in self.unknown.within(pieces.clone()).chain(Some(pieces.end..pieces.end)) {
+            self.doubted.insert(start..unknown.start);
+            start = unknown.end;
+        }
+        self.unknown.insert(pieces);
+    }
+
+    /// Records that some pieces have checksums.
+    pub fn trust(&mut self, pieces: Range<u64>) {
+        self.doubted.remove(pieces.clone());
+        self.unknown.remove(pieces);
+    }
+
     pub fn limit_unknown(&mut self) {
-        self.unknown.coarsen(UNKNOWN_RANGES_MAX);
+        while self.unknown.all().len() > UNKNOWN_RANGES_MAX
+            && let Some(gap) = self.unknown.smallest_gap()
+        {
+            match self.doubted.contains(gap.start - 1) || self.doubted.contains(gap.end) {
+                true => self.doubt(gap),
+                false => self.unknown.insert(gap),
+            }
+        }
     }
 }
 
@@ -195,7 +222,11 @@ impl Table {
     }
 
     pub fn decode(dir: &Directory, id: TableId, bytes: &[u8]) -> Option<Table> {
-        dir.decode(&id.name(), bytes).map(Table::with_rows).or_else(|| {
+        let with_doubts = |(mut rows, doubted): (BTreeMap<[u8; 16], Row>, Vec<Ranges>)| {
+            rows.values_mut().zip(doubted).for_each(|(row, doubted)| row.doubted = doubted);
+            Table::with_rows(rows)
+        };
+        dir.decode_pair(&id.name(), bytes).map(with_doubts).or_else(|| {
             let parts: Box<[Totals; PARTS]> = dir.decode(&id.split_place(), bytes)?;
             Some(Table { totals: Totals::sum(*parts), rows: BTreeMap::new(), parts: Some(parts) })
         })
@@ -211,6 +242,10 @@ impl Table {
     pub fn encode(&self, dir: &Directory, id: TableId) -> Result<Option<Vec<u8>>, Errno> {
         match &self.parts {
             Some(parts) => dir.encode(&id.split_place(), parts).map(Some),
+            None if self.rows.values().any(|row| !row.doubted.is_empty()) => {
+                let doubted = Vec::from_iter(self.rows.values().map(|row| &row.doubted));
+                dir.encode(&id.name(), &(&self.rows, doubted)).map(Some)
+            }
             None => (!self.rows.is_empty()).then(|| dir.encode(&id.name(), &self.rows)).transpose(),
         }
     }

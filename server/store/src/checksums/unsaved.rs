@@ -6,6 +6,7 @@
 use super::directory::{Directory, LEDGER, names};
 use super::header::{self, Header, Progress, State};
 use super::ledger::Ledger;
+use super::recent;
 use super::rows::Encoded;
 use super::sums::Sums;
 use super::table::{PARTS_DIR, TableId};
@@ -25,6 +26,8 @@ struct Changes {
     state: State,
     tables: Vec<Encoded>,
     pages: Sums,
+    /// The log with only the candidates that are still needed.
+    log: Vec<u8>,
 }
 
 impl Unsaved {
@@ -38,14 +41,16 @@ impl Unsaved {
         }
         (state.intents, state.progress) = (Default::default(), Progress { walk, least_tables: 0, is_closed: true });
         let (tables, pages) = (ledger.rows.encode_dirty()?, ledger.sums.copy_dirty());
-        Ok(Unsaved(Some(Changes { id: ledger.dir.id, state, tables, pages })))
+        let log = recent::encode(&ledger.dir, ledger.candidates.records())?;
+        state.doubts.has_gap = false;
+        Ok(Unsaved(Some(Changes { id: ledger.dir.id, state, tables, pages, log })))
     }
 
     /// Writes the changes into the snapshot's `.brickfs`, or deletes its ledger if they belong to another.
     pub fn store(self, dot_dir: &Path) -> Result<(), Errno> {
         let (dot, path) = (Arc::new(File::open(dot_dir)?), dot_dir.join(LEDGER));
         let stamped = header::read_stamp(&dot)?.map(|(id, _)| id);
-        let Some(Changes { id, state, tables, pages }) = self.0.filter(|it| Some(it.id) == stamped) else {
+        let Some(Changes { id, state, tables, pages, log }) = self.0.filter(|it| Some(it.id) == stamped) else {
             header::revoke(&dot)?;
             return if fs::exists(&path)? { fs::remove_tree(&path).map_err(errno) } else { Ok(()) };
         };
@@ -57,7 +62,10 @@ impl Unsaved {
         }
         pages.write_to(dir.clone())?;
         dir.remove(super::journal::NAME)?;
-        let count = names(&dir.dot, LEDGER)?.iter().filter_map(|name| TableId::parse_top(name)).count();
+        let names = names(&dir.dot, LEDGER)?;
+        recent::numbers_in(&names).into_iter().try_for_each(|number| dir.remove(&recent::name_of(number)))?;
+        dir.write(&recent::name_of(state.doubts.first_segment), 0, &log)?;
+        let count = names.iter().filter_map(|name| TableId::parse_top(name)).count();
         let mut header = Header::new(dir);
         header.state = state;
         header.state.closed_with = header.state.progress.walk.is_none().then_some(count);

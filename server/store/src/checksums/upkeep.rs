@@ -69,7 +69,8 @@ impl Checksums {
         let dirty_memory = || self.with(|ledger| ledger.rows.dirty_memory()).unwrap_or(0);
         let begun = Instant::now();
         while begun.elapsed() < budget && backlog::work(self).is_ok_and(|it| !it.is_done && !it.must_wait) {}
-        if checkpoint == Checkpoint::IfLarge && dirty_memory() < DIRTY_BYTES {
+        let has_long_log = self.with(|ledger| ledger.recent.needs_checkpoint()) == Some(true);
+        if checkpoint == Checkpoint::IfLarge && dirty_memory() < DIRTY_BYTES && !has_long_log {
             return;
         }
         match self.checkpoint(checkpoint, flush) {
@@ -138,7 +139,11 @@ impl Checksums {
         if matches!(slot.mode, Mode::Off) {
             ledger.header.state.marks = std::mem::take(&mut slot.kept);
             ledger.header.state.wrong_sizes = std::mem::take(&mut slot.kept_sizes);
-            ledger.header.state.is_extended = slot.may_extend;
+            ledger.header.state.is_extended = slot.may_extend || slot.may_doubt;
+            ledger.header.state.doubts.is_on = slot.may_doubt;
+            ledger.header.state.doubts.has_replicas = slot.epochs.is_some();
+            ledger.epochs = slot.epochs.unwrap_or_default();
+            ledger.save_before_next_change();
             slot.mode = Mode::On(Box::new(ledger));
         }
         Ok(())
@@ -149,9 +154,13 @@ impl Checksums {
         self.with(step).unwrap_or(Err(Errno::ESTALE))
     }
 
-    /// Drops the checksums that a crash has outdated, where no use of their tables has done so yet.
-    pub(super) fn drop_outdated(&self) -> Result<(), Errno> {
-        while let Some(top) = self.with(|ledger| ledger.rows.outdated()).flatten() {
+    /// Puts in doubt what a crash has outdated, where no use of the tables has done so yet. Whole tables can be too many for
+    /// the memory, so it leaves them once the changed rows take `max_bytes`.
+    pub(super) fn drop_outdated(&self, max_bytes: u64) -> Result<(), Errno> {
+        let next = |Ledger { rows, .. }: &mut Ledger| {
+            rows.outdated().filter(|_| !rows.has_tables_to_doubt() || rows.dirty_memory() < max_bytes)
+        };
+        while let Some(top) = self.with(next).flatten() {
             self.read_ahead(top);
             self.run(|ledger| ledger.rows.get(&top.first()).map(drop))?;
         }
@@ -159,7 +168,7 @@ impl Checksums {
     }
 
     fn checkpoint(&self, checkpoint: Checkpoint, flush: Flush) -> Result<(), Errno> {
-        self.drop_outdated()?;
+        self.drop_outdated(DIRTY_BYTES)?;
         let (dir, tables, pages) =
             self.step(|ledger| Ok((ledger.dir.clone(), ledger.begin_checkpoint()?, ledger.sums.dirty_pages())))?;
         dir.write_in_batches(&pages, |page| {
@@ -167,6 +176,9 @@ impl Checksums {
         })?;
         if !tables.is_empty() {
             self.store_tables(&dir, &tables, flush)?;
+        }
+        if let Some(log) = self.step(|ledger| Ok(ledger.recent.with_carried()))? {
+            log.sync_all()?;
         }
         let is_complete = checkpoint == Checkpoint::Complete;
         let header = self.step(|ledger| {

@@ -88,12 +88,23 @@ impl Checksums {
         let data = read(file, pieces)?;
         let mut damaged = Ranges::default();
         slot.run(|ledger| {
-            damaged = compare(ledger, subject, pieces, data.len(), &sums_of(&data))?;
+            let (found, mut wrong) = (sums_of(&data), Ranges::default());
+            damaged = compare(ledger, subject, pieces, data.len(), &found)?;
+            ledger.unconfirmed.make_room(gfid, pieces.clone());
+            let misfit = misfit(pieces, data.len(), ledger.size_for_reader(gfid, file)?.unwrap_or(0));
+            for piece in damaged.clone().within(ALL).flatten() {
+                let found = found.get((piece - pieces.start) as usize).filter(|_| !misfit.contains(&piece));
+                match found.map_or(Ok(Verdict::Damaged), |found| ledger.assess(gfid, piece, *found))? {
+                    Verdict::Damaged => wrong.insert(only(piece)),
+                    Verdict::Good | Verdict::Unknown => damaged.remove(only(piece)),
+                    Verdict::Unconfirmed | Verdict::Provisional => {}
+                }
+            }
             let mut recovered = ledger.marked(gfid, pieces.clone());
-            for pieces in damaged.all() {
+            damaged.within(ALL).for_each(|pieces| recovered.remove(pieces));
+            for pieces in wrong.all() {
                 ledger.mark(gfid, pieces.clone());
                 patches::begin(ledger, gfid, Some(file), pieces.clone())?;
-                recovered.remove(pieces.clone());
             }
             check_size(ledger, gfid, file)?;
             ledger.unmark_rewritten(gfid, &recovered)
@@ -270,6 +281,8 @@ impl Checksums {
 
     /// The first of some pieces that has a checksum other than that of zeros.
     fn first_expected_data(&self, gfid: &Gfid, Range { start: mut at, end }: Range<u64>) -> Option<u64> {
+        let doubted = self.first_doubted_hole(gfid, at..end);
+        let end = doubted.unwrap_or(end);
         while at < end
             && let Some((sums, step)) = self.next_sums(gfid, at..end)
         {
@@ -278,7 +291,16 @@ impl Checksums {
                 return Some(piece);
             }
         }
-        None
+        doubted
+    }
+
+    /// Whether the disk reads anything at all. Otherwise its errors say nothing about single blocks.
+    pub(crate) fn is_disk_readable(&self) -> bool {
+        let open = |flags| fs::open_beneath(&self.0.dot, "format", flags).map_err(crate::posix::errno);
+        match open(OFlags::DIRECT).and_then(|file| objects::read_direct(&file, &only(0))) {
+            Err(Errno::EINVAL) => open(OFlags::RDONLY).and_then(|file| objects::read(&file, &only(0))).is_ok(),
+            read => read.is_ok(),
+        }
     }
 
     /// The number of pieces that the disk fails to read.
@@ -296,7 +318,13 @@ impl Checksums {
     }
 }
 
-/// The damaged ones among some pieces, of which a read gave `length` bytes with the checksums `found`.
+/// The pieces between the end of a read that gave `length` bytes, and the end that it should have in a file of `size`.
+fn misfit(pieces: &Range<u64>, length: usize, size: u64) -> Range<u64> {
+    let [end, due_end] = [length as u64, length_in(pieces, size)].map(|length| pieces.start * PIECE_BYTES + length);
+    pieces_of(&(end.min(due_end)..end.max(due_end)))
+}
+
+/// The damaged and the unconfirmed among some pieces, of which a read gave `length` bytes with the checksums `found`.
 fn compare(
     ledger: &mut Ledger,
     Subject { gfid, file, .. }: Subject<'_>,
@@ -306,12 +334,12 @@ fn compare(
 ) -> Result<Ranges, Errno> {
     let mut damaged = Ranges::default();
     let Some(size) = ledger.size_for_reader(gfid, file)? else { return Ok(damaged) };
-    let [end, due_end] = [length as u64, length_in(pieces, size)].map(|length| pieces.start * PIECE_BYTES + length);
-    damaged.insert(pieces_of(&(end.min(due_end)..end.max(due_end))));
-    let expected = ledger.expected(gfid, &(pieces.start..due_end.div_ceil(PIECE_BYTES)))?;
+    damaged.insert(misfit(pieces, length, size));
+    let expected =
+        ledger.expected(gfid, &(pieces.start..pieces.start + length_in(pieces, size).div_ceil(PIECE_BYTES)))?;
     if expected != found {
         for (index, (piece, expected)) in pieces.clone().zip(expected).enumerate() {
-            if ledger.judge(gfid, piece, expected, found.get(index).copied().unwrap_or(ZEROS)) == Verdict::Damaged {
+            if !ledger.judge(gfid, piece, expected, found.get(index).copied().unwrap_or(ZEROS))?.is_served() {
                 damaged.insert(only(piece));
             }
         }

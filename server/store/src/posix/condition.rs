@@ -53,7 +53,10 @@ impl BrickCondition for PosixStore {
     }
 
     fn note_cluster_9(&mut self) {
-        self.upgrade_9.finish(&self.path, note_cluster_9);
+        if !self.has_cluster_9() {
+            self.upgrade_9.finish(&self.path, note_cluster_9);
+            self.checksums.allow_doubts();
+        }
     }
 
     fn has_cluster_9(&self) -> bool {

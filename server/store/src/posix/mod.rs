@@ -311,6 +311,10 @@ impl PosixStore {
             true => self.checksums.load_frozen()?,
             false => self.checksums.load(self.mount.lost_power()),
         }
+        if !is_sealed && !self.upgrade_9.is_pending() {
+            self.checksums.allow_doubts();
+        }
+        self.syncing.include_log_of(self.checksums.clone());
         if self.mount.follows_crash() {
             self.syncing.note_crash();
         }

@@ -26,6 +26,7 @@ use super::disk_error::{DiskError, lock};
 use super::turns::{FileTurns, SharedRuns};
 use super::{PosixStore, errno, open_dir};
 use crate::BrickStore as _;
+use crate::checksums::Checksums;
 use crate::files::{Flush, SYNC_OBJECTS_MAX};
 use crate::fs::{self, File};
 use crate::images::btrfs;
@@ -41,7 +42,7 @@ use rustix::fs::{Timespec, Timestamps};
 use std::num::NonZeroUsize;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Closed files that are remembered one by one.
 const CLOSED_MAX: NonZeroUsize = NonZeroUsize::new(8192).expect("not zero");
@@ -72,9 +73,22 @@ struct SyncCalls {
     commits: SharedRuns,
     log_turn: Mutex<()>,
     file_turns: FileTurns,
+    checksums: OnceLock<Checksums>,
 }
 
 impl SyncCalls {
+    fn checksum_log(&self) -> Vec<Arc<File>> {
+        self.checksums.get().map(Checksums::log_files).unwrap_or_default()
+    }
+
+    /// Makes a commit cover the checksums of the synced data too.
+    fn with_checksum_log(&self, commit: impl FnOnce() -> Result<(), Errno>) -> Result<(), Errno> {
+        let files = self.checksum_log();
+        files.iter().try_for_each(|file| fs::finish_writeback(file)).map_err(errno)?;
+        commit()?;
+        files.iter().filter(|_| self.is_btrfs).try_for_each(|file| fs::fsync(file)).map_err(errno)
+    }
+
     fn next_flush(&self) -> u64 {
         self.flushes.upcoming()
     }
@@ -99,6 +113,7 @@ impl SyncCalls {
         if !files.is_empty() && self.commits.is_idle() {
             // This saves a lone sync one wait for the device. Concurrent ones would write the log's last page again and again.
             fs::start_writeback(log);
+            self.checksum_log().iter().for_each(|file| fs::start_writeback(file));
         }
         files.iter().skip(1).for_each(|file| fs::start_writeback(file));
         files.iter().try_for_each(|file| self.on_file(file, fs::finish_writeback))
@@ -108,7 +123,7 @@ impl SyncCalls {
     /// asked before and after a rotation.
     fn commit(&self, number: u64, log: &[Arc<File>; 2]) -> Result<(), Errno> {
         let commit = || if self.is_btrfs { commit_btrfs(log) } else { self.commit_journal(log).map_err(errno) };
-        self.commits.join(number, || _ = self.on_log(commit));
+        self.commits.join(number, || _ = self.on_log(|| self.with_checksum_log(commit)));
         self.error.record(Ok(()))
     }
 
@@ -153,6 +168,7 @@ impl Syncing {
             commits: SharedRuns::default(),
             log_turn: Mutex::new(()),
             file_turns: FileTurns::default(),
+            checksums: OnceLock::new(),
         };
         let covers_files =
             || std::fs::read("/proc/self/mountinfo").is_ok_and(|table| journal_covers_files(&table, device));
@@ -174,6 +190,11 @@ impl Syncing {
     /// with a journal, but not on btrfs, whose log tree takes the one file alone.
     pub fn fsync_commits_all_names(&self) -> bool {
         self.keeps_order
+    }
+
+    /// Includes the ledger's log of recent checksums in all commits.
+    pub(super) fn include_log_of(&self, checksums: Checksums) {
+        self.calls.checksums.get_or_init(|| checksums);
     }
 
     /// Records that the last process closed its files without a flush.

@@ -29,6 +29,10 @@ pub enum Mistake {
     ResumesEarly,
     /// A backup serves a read from whatever version of the file it has.
     BackupServesAnyVersion,
+    /// After a crash, a piece that matches none of its candidates counts as written.
+    TrustsDataAfterCrash,
+    /// A heal copies damaged bytes without looking at those of the receiver.
+    HealOverwritesGoodCopy,
 }
 
 thread_local! {

@@ -10,8 +10,11 @@
 //! epoch, and a backup performs it only at its position in the order of effects. Nothing is logged: a mark stays until
 //! its piece is good, so an interrupted repair is simply repeated.
 //!
-//! `pieces` has the two steps and the choice between them, and `schedule` repairs the marks that no request waits for.
+//! The same steps settle the pieces that a crash has left unconfirmed.
+//!
+//! `pieces` has the two steps, `choice` decides between them, and `schedule` repairs the marks that no request waits for.
 
+mod choice;
 mod pieces;
 pub(super) mod schedule;
 
@@ -30,8 +33,9 @@ use brickfs_replication::key::{Key, overlap};
 use brickfs_store::checksums::{Checksums, DAMAGED};
 use brickfs_store::files::DataFile;
 use bytes::Bytes;
+use choice::{Choice, Piece};
 pub(super) use pieces::answer;
-use pieces::{Mtimes, Piece, Step};
+use pieces::{Mtimes, Step};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
@@ -42,6 +46,10 @@ use tokio::time::{Instant, sleep};
 const PATIENCE: Duration = Duration::from_secs(5);
 const PAUSE_FIRST: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// For so long after a replica has opened, a read of an unconfirmed piece waits for the absent ones instead of failing. They are
+/// likely to be starting after the same outage.
+const ABSENT_PATIENCE: Duration = Duration::from_secs(60);
+const ABSENT_PAUSE: Duration = Duration::from_millis(500);
 /// Most chunks of a set that are repaired at once.
 const UNDER_WAY_MAX: usize = 16;
 
@@ -49,11 +57,17 @@ const UNDER_WAY_MAX: usize = 16;
 type Chunk = (Gfid, u64);
 
 /// A replica's state of repairs.
-#[derive(Default)]
 pub struct Repairs {
     /// The chunks whose writes are held. One becomes `false` if it is changed all the same.
     unchanged: BTreeMap<Chunk, bool>,
     schedule: schedule::Schedule,
+    opened: Instant,
+}
+
+impl Default for Repairs {
+    fn default() -> Repairs {
+        Repairs { unchanged: BTreeMap::new(), schedule: Default::default(), opened: Instant::now() }
+    }
 }
 
 /// What the repair of a chunk has found.
@@ -65,6 +79,8 @@ pub struct Found {
     intact: Vec<BrickId>,
     /// The primary could not write the good data.
     is_unstored: bool,
+    /// See `Choice::awaits_absent`.
+    awaits_absent: bool,
 }
 
 fn range_of((_, number): Chunk) -> Range<u64> {
@@ -129,7 +145,10 @@ pub async fn make_readable(shard: &impl Shard, set: SetId, gfid: Gfid, range: Ra
         if !is_damaged() {
             continue;
         }
-        let found = repair_chunk(shard, set, chunk).await?;
+        let mut found = repair_chunk(shard, set, chunk).await?;
+        while found.awaits_absent && is_damaged() && wait_for_absent(shard, set).await {
+            found = repair_chunk(shard, set, chunk).await?;
+        }
         if is_damaged() {
             // A replica with good data can serve it, even if this disk has no room for it.
             let hand_over = |it: &mut super::Replica| it.member.hand_over(&found.intact);
@@ -138,6 +157,26 @@ pub async fn make_readable(shard: &impl Shard, set: SetId, gfid: Gfid, range: Ra
         }
     }
     Ok(())
+}
+
+/// Pauses on the shard's worker, which has timers. False once `ABSENT_PATIENCE` is over.
+async fn wait_for_absent(shard: &impl Shard, set: SetId) -> bool {
+    if shard.lock().replica(set).is_none_or(|it| it.compares.repairs.opened.elapsed() >= ABSENT_PATIENCE) {
+        return false;
+    }
+    let (sender, receiver) = oneshot::channel();
+    shard.spawn(async move {
+        sleep(ABSENT_PAUSE).await;
+        sender.send(()).ok();
+    });
+    receiver.await.is_ok()
+}
+
+/// Whether no replica is out of sync, apart from those that have nothing of their own or that the operator does without.
+fn asks_all(engine: &SetEngine, gfid: &Gfid) -> bool {
+    let Some(set) = engine.replica().map(|replica| replica.member.map()) else { return true };
+    set.members.iter().all(|member| set.in_sync.contains(&member.brick) || set.fresh.contains(&member.brick))
+        || engine.disk().checksums().is_waived(gfid)
 }
 
 /// Lets another replica serve a short range that repairs have not made readable here. Fails if none can.
@@ -208,25 +247,30 @@ fn release(engine: &mut SetEngine, chunk: Chunk) {
 async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration) -> Option<Found> {
     let (keys, (receive, answers)) = (keys_of(chunk), mailbox());
     let term_of = |engine: &SetEngine| Some((engine.epoch(), engine.replica()?.process()));
-    let (term, query) = {
+    let (term, has_asked_all, query) = {
         let mut state = shard.lock();
         let engine = state.set(set).ok()?;
         let fetch = |engine: &mut SetEngine| pieces::fetch(engine, chunk);
         // The modification time depends on all writes to the file.
         let file = [Key::Object { gfid: chunk.0 }];
-        (term_of(engine), Query::send(engine, (&file, &Step::Fetch.topic(chunk)?), fetch, receive)?)
+        (
+            term_of(engine),
+            asks_all(engine, &chunk.0),
+            Query::send(engine, (&file, &Step::Fetch.topic(chunk)?), fetch, receive)?,
+        )
     };
     let fetched = query.wait(shard, set, answers, waited).await?;
     let mtimes: BTreeMap<_, _> = fetched.iter().filter_map(|(brick, (_, mtime))| Some((*brick, (*mtime)?))).collect();
     let copies: Vec<(BrickId, Vec<Piece>)> = fetched.into_iter().map(|(brick, (copy, _))| (brick, copy)).collect();
     let those =
         |fits: fn(&[Piece]) -> bool| copies.iter().filter(|(_, it)| fits(it)).map(|(brick, _)| *brick).collect();
+    let Choice { runs, unverified, awaits_absent } = choice::choose(range_of(chunk).start, &copies, has_asked_all);
     let mut found = Found {
-        damaged: those(|copy| copy.iter().any(|piece| matches!(piece, Piece::Damaged(_)))),
+        damaged: those(|copy| copy.iter().any(Piece::needs_repair)),
         intact: those(|copy| copy.iter().all(|piece| matches!(piece, Piece::Good { .. }))),
         is_unstored: false,
+        awaits_absent,
     };
-    let runs = pieces::choose(range_of(chunk).start, &copies);
     if runs.is_empty() {
         return Some(found);
     }
@@ -236,8 +280,12 @@ async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration)
         let mut state = shard.lock();
         let engine = state.set(set).ok().filter(|engine| term_of(engine) == term)?;
         engine.replica()?.compares.repairs.unchanged.get(&chunk).filter(|is_unchanged| **is_unchanged)?;
-        let store = |engine: &mut SetEngine| pieces::store(engine, chunk.0, &runs, &mtimes);
-        Query::send(engine, (&keys, &Step::Store(runs.clone(), mtimes.clone()).topic(chunk)?), store, receive)?
+        let store = |engine: &mut SetEngine| pieces::store(engine, chunk.0, &runs, &mtimes, &unverified);
+        let step = match unverified.is_empty() {
+            true => Step::Store(runs.clone(), mtimes.clone()),
+            false => Step::StoreUnverified(runs.clone(), mtimes.clone(), unverified.clone()),
+        };
+        Query::send(engine, (&keys, &step.topic(chunk)?), store, receive)?
     };
     found.is_unstored = !query.wait(shard, set, answers, waited).await?[0].1;
     Some(found)

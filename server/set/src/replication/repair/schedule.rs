@@ -35,7 +35,8 @@ pub(super) struct Schedule {
 /// Reports the next marks of this brick.
 pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
     let Some(replica) = engine.replication.replica.as_deref_mut() else { return };
-    let (now_ms, has_sources) = (replica.now_ms(), replica.is_in_sync() && replica.member.map().in_sync.len() > 1);
+    let can_help = replica.member.map().in_sync.len() > 1 || engine.store.checksums().has_unconfirmed();
+    let (now_ms, has_sources) = (replica.now_ms(), replica.is_in_sync() && can_help);
     let progress = (replica.member.map().epoch, engine.store.checksums().repaired_pieces());
     let schedule = &mut replica.compares.repairs.schedule;
     if schedule.reported.is_none() {

@@ -56,6 +56,19 @@ fn a_clone_refuses_damage_that_its_source_had_not_found_or_has_no_checksum_for()
 }
 
 #[test]
+fn a_clone_refuses_rot_that_a_power_loss_has_put_in_doubt() {
+    let mut source = Brick::with_file(0);
+    source.checksums().set_epochs(Some(Default::default()));
+    source.rot(5000);
+    source.write(FILE, 0, b"new").unwrap();
+    source.lose_power(|count| count - 1);
+    let (brick, mut clone) = begin();
+    pass(&mut clone, &mut source, &[], |_| ());
+    let mut brick = finish(brick, clone);
+    assert_eq!((brick.read(FILE, 0, 3), brick.read(FILE, 5000, 1)), (Ok(b"new".to_vec()), Err(DAMAGED)));
+}
+
+#[test]
 fn a_clone_of_a_changing_file_ends_with_its_checksums() {
     for seed in 0..100 {
         let (mut source, (brick, mut clone), mut rng) = (Brick::with_file(0), begin(), Rng::new(seed));

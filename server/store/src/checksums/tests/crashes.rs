@@ -113,6 +113,10 @@ fn raises_false_alarm(seed: u64) -> bool {
             53..=55 => _ = brick.checksums().ask_to_change(&rng.pick(&files), 0..any_offset(rng)),
             57..=59 => _ = brick.checksums().work(),
             60..=62 => brick.checksums().allow_extended_forms(),
+            63 => {
+                brick.checksums().allow_extended_forms();
+                brick.store.note_cluster_9();
+            }
             56 => brick.checksums().store_intents(),
             _ => _ = change(&mut brick, &files, rng),
         }

@@ -141,20 +141,23 @@ fn a_brick_that_was_healed_with_damage_still_recognises_a_good_copy() {
 }
 
 #[test]
-fn a_heal_passes_a_few_unreadable_pieces_but_not_a_failed_disk() {
-    use crate::heal::HealStore as _;
-    let key = |start| brickfs_replication::key::Key::Data { gfid: FILE, start, end: start + 100_000 };
-    let (mut source, mut target) = (Brick::with_file(0), Brick::with_file(1));
-    source.write(FILE, 4096, b"new").unwrap();
-    source.truncate(FILE, 8192).unwrap();
-    source.disks.lock().fail(0, Some(Failure::Reads));
-    for start in [0, 4096] {
-        let (piece, content) = source.store.read_key(&key(start), usize::MAX).unwrap();
-        target.store.take_over(&piece, &content).unwrap();
+fn a_heal_passes_any_number_of_bad_sectors_but_not_a_failed_disk() {
+    use crate::sim::disk::content::Corruption::BadSector;
+    // Every second piece is bad, and these are more than a file can have marks.
+    const PIECES: u64 = 1_040;
+    let (mut source, mut new) = (Brick::with_file(0), Brick::new(1));
+    source.write(FILE, 0, &vec![2; PIECES as usize * 4096]).unwrap();
+    source.sync();
+    (0..PIECES).step_by(2).for_each(|piece| _ = source.disks.lock().corrupt(super::SET, FILE, piece * 4096, BadSector));
+    new.heal_from(&mut source).unwrap();
+    new.lose_power(|count| count - 1);
+    new.sync();
+    for piece in [0, 500, PIECES - 2] {
+        let read = [piece, piece + 1].map(|piece| new.read(FILE, piece * 4096, 1));
+        assert_eq!(read, [Err(DAMAGED), Ok(vec![2])], "piece {piece}");
     }
-    assert_eq!(target.checksums().damaged(), [(FILE, 4096..8192)]);
-    source.write(FILE, 8192, &vec![1; 100_000]).unwrap();
-    assert_eq!(source.store.read_key(&key(8192), usize::MAX).err(), Some(Errno::EIO));
+    source.disks.lock().fail(0, Some(Failure::Reads));
+    assert_eq!(new.heal_from(&mut source), Err(Errno::EIO));
 }
 
 #[test]

@@ -5,6 +5,7 @@ mod clones;
 mod costs;
 mod crashes;
 mod damage;
+mod doubts;
 mod forms;
 
 use super::sums::{HEAD_PIECES, PAGE_PIECES};
@@ -54,8 +55,9 @@ fn open(path: &Path) -> PosixStore {
 impl Brick {
     /// An empty brick without a ledger.
     fn new(node: usize) -> Brick {
-        let brick = Brick::before_upgrade(node);
+        let mut brick = Brick::before_upgrade(node);
         brick.checksums().allow_extended_forms();
+        brick.store.note_cluster_9();
         brick
     }
 

@@ -1,20 +1,25 @@
-//! Damaged data in a heal. The heal has to finish, so the bytes are sent as they are, with a list of the damaged ranges.
-//! The receiver marks these, except for the pieces that it already has with the right content.
+//! Data in a heal that its source cannot serve. The heal has to finish, so the bytes are sent as they are, with what the
+//! source knows of each such piece. The receiver keeps its own piece if that is right, and marks it otherwise. Even then the
+//! damaged bytes replace no verified ones.
+//!
+//! A heal never settles a piece that is in doubt, because two receivers could decide differently. A repair does that.
 
 use super::PosixStore;
 use super::data::{self, DataState, Extent};
-use crate::checksums::{DamagedPiece, PIECE_BYTES, Patch, Sum, sum_of};
+use crate::checksums::{Checksums, Inspected, PIECE_BYTES, Patch, Received, Sum, Verdict, sum_of};
 use crate::files::{DataFile as _, Reserved};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A payload ends after so many damaged pieces, or when so much was read to verify it. Holes can make it very long.
 const DAMAGED_MAX: usize = 256;
 const VERIFIED_BYTES_MAX: u64 = 16 << 20;
-/// With more unreadable pieces, the disk counts as failed, and a heal from it would do more harm than good.
-const UNREADABLE_MAX: u64 = 16;
+/// It also ends after this time among bad sectors, each of which can take seconds to fail.
+const BAD_SECTORS_TIME: Duration = Duration::from_millis(100);
 
 /// A damaged piece, and what identifies a good copy of it.
 #[derive(Serialize, Deserialize)]
@@ -22,6 +27,35 @@ pub(super) struct Damage {
     pub offset: u64,
     sum: Option<Sum>,
     patch: Option<Patch>,
+    /// It travels after the list, where release 0.4.0 ignores it.
+    #[serde(skip)]
+    pub details: Details,
+}
+
+/// See `Inspected`.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Details {
+    /// The offset after the piece's last byte.
+    end: u64,
+    is_in_doubt: bool,
+    is_unconfirmed: bool,
+    /// This leaves out the changes that the patch has.
+    unchanged_since: Option<u64>,
+}
+
+fn describe(checksums: &Checksums, gfid: &Gfid, offset: u64, size: u64) -> Result<(Damage, Vec<u8>), Errno> {
+    let Inspected { data, verdict, is_in_doubt, sum, unchanged_since } = checksums.inspect(gfid, offset)?;
+    let patch = checksums.patch(gfid, offset, &data);
+    let details = Details {
+        end: size.min(offset + PIECE_BYTES),
+        is_in_doubt,
+        is_unconfirmed: verdict == Verdict::Unconfirmed,
+        unchanged_since: patch
+            .as_ref()
+            .filter(|it| it.has_changes() || sum.is_none())
+            .map_or(unchanged_since, Patch::since),
+    };
+    Ok((Damage { offset, sum, patch, details }, data.to_vec()))
 }
 
 /// As `data::read_piece`, with the damage in what it read. An unreadable piece is sent as a damaged hole.
@@ -32,20 +66,9 @@ pub(super) fn read_piece(
     max_bytes: usize,
 ) -> Result<(Reserved, Option<DataState>, Vec<Damage>), Errno> {
     let checksums = store.checksums.clone();
-    let describe =
-        |offset| Damage { offset, sum: checksums.known_sum(gfid, offset), patch: checksums.patch(gfid, offset) };
     let (mut reserved, state) = match data::read_piece(store, gfid, (start, end), max_bytes) {
-        Err(Errno::EIO) if store.checksums.is_on() => {
-            let end = end.min(start.saturating_add(max_bytes as u64));
-            match store.checksums.verify(gfid, start..end)?.first().map_or(end, |bad| bad.start) {
-                _ if store.checksums.unreadable_pieces() > UNREADABLE_MAX => return Err(Errno::EIO),
-                bad if bad > start => data::read_piece(store, gfid, (start, bad), max_bytes)?,
-                bad => {
-                    let hole = DataState { mtime: store.file(gfid)?.mtime()?, extents: Vec::new() };
-                    let damage = vec![describe(bad)];
-                    return Ok((Reserved::nothing(end.min(bad + PIECE_BYTES)), Some(hole), damage));
-                }
-            }
+        Err(Errno::EIO) if checksums.is_on() && checksums.is_disk_readable() => {
+            return read_among_bad_sectors(store, gfid, start..end.min(start.saturating_add(max_bytes as u64)));
         }
         read => read?,
     };
@@ -55,7 +78,8 @@ pub(super) fn read_piece(
     let (damaged, verified) = checksums.verify_start(gfid, start..reserved.end, VERIFIED_BYTES_MAX)?;
     let offsets = damaged.into_iter().flat_map(|range| range.step_by(PIECE_BYTES as usize));
     let mut offsets = offsets.take_while(|offset| *offset < verified.min(size));
-    let damage = offsets.by_ref().take(DAMAGED_MAX).map(describe).collect();
+    let damage = offsets.by_ref().take(DAMAGED_MAX).map(|offset| Ok(describe(&checksums, gfid, offset, size)?.0));
+    let damage = damage.collect::<Result<_, Errno>>()?;
     let end = offsets.next().unwrap_or(verified);
     let ranges = reserved.ranges.iter().map(|range| range.start..range.end.min(end)).filter(|range| !range.is_empty());
     reserved = Reserved { ranges: ranges.collect(), end };
@@ -66,27 +90,123 @@ pub(super) fn read_piece(
     Ok((reserved, Some(state), damage))
 }
 
-/// Replaces damaged bytes in the received data of `sent` by this brick's own, where those are right. Returns the pieces
-/// that remain damaged.
-pub(super) fn salvage(
+/// Reads the start of a range piece by piece.
+fn read_among_bad_sectors(
     store: &mut PosixStore,
+    gfid: &Gfid,
+    range: Range<u64>,
+) -> Result<(Reserved, Option<DataState>, Vec<Damage>), Errno> {
+    let (file, checksums, begun) = (store.file(gfid)?, store.checksums.clone(), Instant::now());
+    let (size, mut state) =
+        (checksums.size_of(gfid, file.size()?), DataState { mtime: file.mtime()?, extents: vec![] });
+    let (mut reserved, mut damage) = (Reserved::nothing(range.start), Vec::new());
+    loop {
+        let (start, offset) = (reserved.end, reserved.end - reserved.end % PIECE_BYTES);
+        reserved.end = range.end.min(offset + PIECE_BYTES);
+        if checksums.verify(gfid, start..reserved.end)?.is_empty() {
+            let (more, read) = data::read_piece(store, gfid, (start, reserved.end), PIECE_BYTES as usize)?;
+            reserved.ranges.extend(more.ranges);
+            state.extents.extend(read.into_iter().flat_map(|read| read.extents));
+        } else if offset < size {
+            let (piece, bytes) = describe(&checksums, gfid, offset, size)?;
+            replace(&mut state, part(&Extent { offset, bytes }, start..reserved.end));
+            damage.push(piece);
+        }
+        if reserved.end >= range.end.min(size) || begun.elapsed() >= BAD_SECTORS_TIME {
+            return Ok((reserved, Some(state), damage));
+        }
+    }
+}
+
+/// The pieces of a payload that cannot be written like ordinary data.
+#[derive(Default)]
+pub(super) struct Unsettled {
+    /// By their offsets, in ascending order.
+    pub pieces: Vec<(u64, Received)>,
+    /// The size that the file needs for them.
+    pub least_size: u64,
+}
+
+impl Unsettled {
+    pub fn ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        self.pieces.iter().map(|(offset, _)| *offset..offset.saturating_add(PIECE_BYTES))
+    }
+}
+
+/// Takes the damaged pieces out of the received data of `sent`, or replaces them by this brick's own where those are right.
+pub(super) fn salvage(
+    checksums: &Checksums,
     (gfid, sent): (&Gfid, Range<u64>),
     state: &mut DataState,
     damage: Vec<Damage>,
-) -> Vec<DamagedPiece> {
-    let mut left = Vec::new();
-    for Damage { offset, sum, patch } in damage {
-        let own = store.file(gfid).and_then(|file| file.read(offset, PIECE_BYTES as usize));
-        let right = own.ok().and_then(|own| match sum {
-            Some(sum) => (sum == sum_of(&own)).then(|| own.to_vec()),
-            None => patch?.apply(&own),
-        });
-        match right {
-            Some(bytes) => replace(state, part(&Extent { offset, bytes }, sent.clone())),
-            None => left.push((offset, sum)),
+) -> Result<Unsettled, Errno> {
+    let mut left = Unsettled::default();
+    for damage in damage {
+        let (offset, details) = (damage.offset, damage.details);
+        let (own, piece) = (checksums.inspect(gfid, offset)?, offset..offset.saturating_add(PIECE_BYTES));
+        let (theirs, end) = as_sent(&own.data, piece.clone(), &sent, state);
+        let end = end.max(details.end);
+        left.least_size = left.least_size.max(end.min(sent.end));
+        let is_current = details.unchanged_since.is_some_and(|epoch| checksums.was_in_sync(epoch));
+        match decide(damage, theirs, &own, is_current) {
+            Received::Provisional(bytes) if !details.is_in_doubt => {
+                let end = end.max(offset + own.data.len() as u64).min(sent.end);
+                replace(state, part(&Extent { offset, bytes }, sent.start..end));
+            }
+            received => {
+                splice(state, piece, None);
+                left.pieces.push((offset, received));
+            }
         }
     }
-    left
+    Ok(left)
+}
+
+/// The whole piece that the heal would leave here, and the end of the data that was sent of it.
+fn as_sent(own: &[u8], piece: Range<u64>, sent: &Range<u64>, state: &DataState) -> (Vec<u8>, u64) {
+    let (mut bytes, mut end) = (padded(own), 0);
+    let index = |offset: u64| (offset.clamp(piece.start, piece.end) - piece.start) as usize;
+    bytes[index(sent.start)..index(sent.end.max(sent.start))].fill(0);
+    for extent in state.extents.iter().map(|extent| part(extent, piece.clone())).filter(|it| !it.bytes.is_empty()) {
+        bytes[index(extent.offset)..][..extent.bytes.len()].copy_from_slice(&extent.bytes);
+        end = extent.offset + extent.bytes.len() as u64;
+    }
+    (bytes, end)
+}
+
+fn padded(data: &[u8]) -> Vec<u8> {
+    [data, &[0; PIECE_BYTES as usize][data.len()..]].concat()
+}
+
+/// `Received::Provisional` has the right bytes. With `is_current`, this replica has missed no synced change of the piece
+/// apart from those in the patch.
+fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Inspected, is_current: bool) -> Received {
+    let (ours, is_in_doubt) = (padded(&own.data), details.is_in_doubt);
+    #[cfg(any(test, feature = "simulated"))]
+    if crate::sim::mistakes::Mistake::HealOverwritesGoodCopy.is_planted() {
+        return Received::Damaged { data: Some(theirs), sum, patch, is_in_doubt };
+    }
+    // Zeros may be the hole that the heal has made itself.
+    let has_data = ours.iter().any(|byte| *byte != 0);
+    let is_verified = has_data && matches!(own.verdict, Verdict::Good | Verdict::Provisional);
+    let (agrees, changes) = (details.is_unconfirmed && ours == theirs, patch.as_ref().filter(|it| it.has_changes()));
+    let proven = match sum.filter(|_| changes.is_none() || !is_in_doubt) {
+        Some(sum) => [&ours, &theirs].into_iter().find(|bytes| sum_of(bytes) == sum).cloned(),
+        None => patch.as_ref().and_then(|patch| patch.apply(&ours)),
+    };
+    let trusted = || changes.map_or_else(|| Some(ours.clone()), |patch| patch.apply_unchecked(&ours));
+    let is_trusted = is_verified && (agrees || (is_current && (is_in_doubt || sum.is_none())));
+    if let Some(right) = proven.or_else(|| is_trusted.then(trusted)?) {
+        return Received::Provisional(right);
+    }
+    if own.verdict == Verdict::Unconfirmed && is_in_doubt && (agrees || (is_current && changes.is_none())) {
+        return Received::Unchanged;
+    }
+    // Bytes that an earlier heal has kept are marked by now. A patch is of use only with the source's bytes.
+    match is_verified || (has_data && changes.is_none()) {
+        true => Received::Damaged { data: None, sum, patch: None, is_in_doubt },
+        false => Received::Damaged { data: Some(theirs), sum, patch, is_in_doubt },
+    }
 }
 
 /// The part of an extent that lies in a range.
@@ -97,8 +217,11 @@ fn part(extent: &Extent, range: Range<u64>) -> Extent {
 }
 
 fn replace(state: &mut DataState, new: Extent) {
-    let (start, end) = (new.offset, new.offset.saturating_add(new.bytes.len() as u64));
+    splice(state, new.offset..new.offset.saturating_add(new.bytes.len() as u64), Some(new));
+}
+
+fn splice(state: &mut DataState, Range { start, end }: Range<u64>, new: Option<Extent>) {
     let before = state.extents.iter().map(|extent| part(extent, 0..start));
     let after = state.extents.iter().map(|extent| part(extent, end..u64::MAX));
-    state.extents = before.chain([new]).chain(after).filter(|extent| !extent.bytes.is_empty()).collect();
+    state.extents = before.chain(new).chain(after).filter(|extent| !extent.bytes.is_empty()).collect();
 }

@@ -1,6 +1,7 @@
 //! Data of files, piece by piece. Holes travel as holes: what lies between the extents of a piece is made one. Ranges that
 //! fallocate(2) has reserved are then reserved again.
 
+use super::damage::{self, Damage, Unsettled};
 use super::{KEPT_CAPABILITY, PosixStore, object};
 use crate::BrickStore as _;
 use crate::WritableFile as _;
@@ -197,10 +198,11 @@ pub(super) fn take_data(
     store: &mut PosixStore,
     gfid: &Gfid,
     (start, end): (u64, u64),
-    state: Option<&DataState>,
+    state: Option<DataState>,
     reserved: Option<&[Range<u64>]>,
+    damage: Vec<Damage>,
 ) -> Result<(), Errno> {
-    let Some(state) = state else { return Ok(()) }; // its object says the same
+    let Some(mut state) = state else { return Ok(()) }; // its object says the same
     if reserved.into_iter().flatten().any(|range| range.is_empty() || range.start < start || range.end > end) {
         return Err(Errno::EPROTO);
     }
@@ -220,17 +222,38 @@ pub(super) fn take_data(
     }
     let file = store.file(gfid)?;
     let capability = keep_capability(&file)?;
+    let unsettled = damage::salvage(&store.checksums, (gfid, start..end), &mut state, damage)?;
+    take_unsettled(store, (gfid, &file), &unsettled)?;
     let mut at = start;
     for extent in &state.extents {
-        punch(store, gfid, at, extent.offset)?;
+        punch_around(store, gfid, at..extent.offset, &unsettled)?;
         tracked::open(store, gfid)?.write(extent.offset, &extent.bytes).map_err(|short| short.error)?;
         at = extent.offset + extent.bytes.len() as u64;
     }
-    punch(store, gfid, at, end)?;
+    punch_around(store, gfid, at..end, &unsettled)?;
     if let Some(reserved) = reserved {
-        take_reservations(store, (gfid, &file), start..end, state, reserved)?;
+        let data = state.extents.iter().filter_map(|extent| Some(extent.offset..extent.end()?));
+        take_reservations(store, (gfid, &file), start..end, data.chain(unsettled.ranges()), reserved)?;
     }
     restore_attributes(&file, capability, state.mtime)
+}
+
+fn take_unsettled(store: &mut PosixStore, (gfid, file): (&Gfid, &File), unsettled: &Unsettled) -> Result<(), Errno> {
+    let Some(range) = unsettled.ranges().reduce(|all, next| all.start..next.end) else { return Ok(()) };
+    let tracked = tracked::open(store, gfid)?;
+    if tracked.size()? < unsettled.least_size {
+        tracked.truncate(unsettled.least_size)?;
+    }
+    tracked.counted(Affected::Other(range), || store.checksums.receive(gfid, file, &unsettled.pieces))
+}
+
+fn punch_around(store: &mut PosixStore, gfid: &Gfid, range: Range<u64>, kept: &Unsettled) -> Result<(), Errno> {
+    let mut at = range.start;
+    for piece in kept.ranges().filter(|piece| piece.end > range.start && piece.start < range.end) {
+        punch(store, gfid, at, piece.start)?;
+        at = piece.end;
+    }
+    punch(store, gfid, at, range.end)
 }
 
 /// See `WritableStore::repair_data`.
@@ -273,10 +296,9 @@ fn take_reservations(
     store: &mut PosixStore,
     (gfid, file): (&Gfid, &File),
     piece: Range<u64>,
-    state: &DataState,
+    data: impl Iterator<Item = Range<u64>>,
     wanted: &[Range<u64>],
 ) -> Result<(), Errno> {
-    let data = state.extents.iter().filter_map(|extent| Some(extent.offset..extent.end()?));
     let mut kept: Vec<Range<u64>> = data.chain(wanted.iter().cloned()).chain(Some(piece.end..piece.end)).collect();
     kept.sort_unstable_by_key(|range| range.start);
     let mut allocate = |mode: i32, range: &Range<u64>| {

@@ -84,7 +84,10 @@ impl Content {
     fn encode_with(&self, reserved: &Reservations, damage: &[Damage]) -> Result<Bytes, Errno> {
         let encoded = match damage {
             [] => postcard::to_extend(&(self, reserved), vec![VERSION]),
-            _ => postcard::to_extend(&(self, reserved, damage), vec![VERSION]),
+            _ => postcard::to_extend(
+                &(self, reserved, damage, Vec::from_iter(damage.iter().map(|it| it.details))),
+                vec![VERSION],
+            ),
         };
         encoded.map(Bytes::from).map_err(|_| Errno::EIO)
     }
@@ -96,7 +99,11 @@ impl Content {
     fn decode_with(bytes: &[u8]) -> Result<(Content, Option<Reservations>, Vec<Damage>), Errno> {
         let Some((&VERSION, mut rest)) = bytes.split_first() else { return Err(Errno::EPROTO) };
         let content = take_field(&mut rest)?.ok_or(Errno::EPROTO)?;
-        Ok((content, take_field(&mut rest)?, take_field(&mut rest)?.unwrap_or_default()))
+        let (reserved, mut damage): (_, Vec<Damage>) =
+            (take_field(&mut rest)?, take_field(&mut rest)?.unwrap_or_default());
+        let details: Vec<_> = take_field(&mut rest)?.unwrap_or_default();
+        damage.iter_mut().zip(details).for_each(|(damage, details)| damage.details = details);
+        Ok((content, reserved, damage))
     }
 }
 
@@ -216,10 +223,8 @@ pub fn take_over(store: &mut PosixStore, key: &Key, content: &[u8]) -> Result<()
         (Key::Object { gfid } | Key::Touch { gfid }, Content::Object(content)) => {
             object::take_object(store, gfid, &content)
         }
-        (Key::Data { gfid, start, end }, Content::Data(mut state)) => {
-            let damaged = state.as_mut().map(|state| damage::salvage(store, (gfid, *start..*end), state, damage));
-            data::take_data(store, gfid, (*start, *end), state.as_ref(), reserved.as_deref())?;
-            store.checksums.mark_damaged(gfid, &damaged.unwrap_or_default())
+        (Key::Data { gfid, start, end }, Content::Data(state)) => {
+            data::take_data(store, gfid, (*start, *end), state, reserved.as_deref(), damage)
         }
         _ => Err(Errno::EPROTO),
     }

@@ -1,0 +1,184 @@
+//! Damage together with a crash: it never becomes good data, and never replaces a good copy.
+
+use super::{Brick, FILE, REGION_BYTES, REGIONS, SET, nth};
+use crate::checksums::{Checkpoint, DAMAGED, Epochs, Verdict};
+use crate::files::FileStore as _;
+use crate::sim::disk::content::Corruption::BadSector;
+use crate::{BrickStore as _, fs};
+use std::time::Duration;
+
+impl Brick {
+    /// Makes it a replica that was last in sync in an epoch.
+    fn in_epoch(self, epoch: u64) -> Brick {
+        self.checksums().set_epochs(Some(Epochs { in_sync: Some(epoch), doubts: Some(epoch) }));
+        self
+    }
+
+    fn fsync(&mut self) {
+        self.store.syncer(&[FILE])().unwrap();
+    }
+
+    fn verdict(&self, offset: u64) -> Verdict {
+        self.checksums().inspect(&FILE, offset).unwrap().verdict
+    }
+
+    fn stored_byte(&self, offset: u64) -> u8 {
+        self.checksums().read_unverified(&FILE, offset, 1).unwrap()[0]
+    }
+}
+
+fn replica(node: usize) -> Brick {
+    Brick::with_file(node).in_epoch(1)
+}
+
+#[test]
+fn rot_beside_a_write_is_refused_after_any_number_of_power_losses() {
+    for start in [REGIONS[0], REGIONS[1] + 8192] {
+        let mut brick = replica(0);
+        brick.rot(start + 5000);
+        brick.write(FILE, start, b"new").unwrap();
+        brick.fsync();
+        for budget in [Duration::ZERO, Duration::ZERO, super::UNLIMITED, Duration::ZERO] {
+            brick.lose_power(|_| 0);
+            brick.checksums().keep_up(budget, Checkpoint::Complete, brick.store.flusher());
+            assert_eq!(brick.read(FILE, start, 3), Ok(b"new".to_vec()));
+            assert_eq!(brick.read(FILE, start + 5000, 1), Err(DAMAGED));
+        }
+    }
+}
+
+#[test]
+fn rot_is_refused_in_a_file_whose_whole_table_had_an_intent() {
+    let mut brick = Brick::new(0).in_epoch(1).with_small_files(4);
+    brick.rot(0);
+    (1..4).for_each(|index| brick.write(nth(index), 0, b"new").unwrap());
+    brick.lose_power(|count| count - 1);
+    brick.sync();
+    assert_eq!((brick.read(FILE, 0, 3), brick.read(nth(3), 0, 3)), (Err(DAMAGED), Ok(b"new".to_vec())));
+}
+
+#[test]
+fn a_block_that_was_lost_in_the_outage_is_not_healed_as_a_hole() {
+    let [mut source, mut good] = [0, 1].map(replica);
+    source.write(FILE, 0, b"new").unwrap();
+    let punch = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
+    fs::fallocate(&source.raw(), punch, 4096, 4096).unwrap();
+    source.lose_power(|count| count - 1);
+    good.heal_from(&mut source).unwrap();
+    assert_eq!((good.verdict(4096), good.stored_byte(4096)), (Verdict::Provisional, 1));
+}
+
+#[test]
+fn without_replicas_the_piece_is_served_and_listed_until_it_is_overwritten() {
+    let mut brick = Brick::with_file(0);
+    brick.rot(5000);
+    brick.write(FILE, 0, b"new").unwrap();
+    brick.lose_power(|count| count - 1);
+    assert_eq!(brick.read(FILE, 5000, 3), Ok(b"rot".to_vec()));
+    brick.sync();
+    brick.lose_power(|_| 0);
+    brick.write(FILE, 4096, b"a part").unwrap();
+    assert_eq!(brick.checksums().unverified(), [(FILE, 4096..8192)]);
+    brick.write(FILE, 4096, &[2; 4096]).unwrap();
+    assert_eq!(brick.checksums().unverified(), []);
+}
+
+#[test]
+fn an_outdated_copy_neither_replaces_a_synced_write_nor_is_destroyed() {
+    for is_disk_full in [false, true] {
+        let [mut source, mut outdated] = [0, 1].map(replica);
+        source.write(FILE, 0, &[1]).unwrap();
+        source.checksums().keep_up(Duration::ZERO, Checkpoint::Periodic, source.store.flusher());
+        source.disks.lock().fill(0, is_disk_full.then_some(0));
+        source.write(FILE, 4096, &[2; 4096]).unwrap();
+        source.disks.lock().fill(0, None);
+        source.fsync();
+        source.rot(5000);
+        source.lose_power(|_| 0);
+        outdated.heal_from(&mut source.in_epoch(2)).unwrap();
+        assert_eq!((outdated.verdict(4096), outdated.stored_byte(5000)), (Verdict::Damaged, 1), "{is_disk_full}");
+    }
+}
+
+#[test]
+fn more_damage_than_there_are_patches_spares_the_returning_replica() {
+    let [mut source, mut good] = [0, 1].map(|node| {
+        let mut brick = replica(node);
+        brick.write(FILE, 0, &[1; 80 * 4096]).unwrap();
+        brick.sync();
+        brick
+    });
+    let damaged = || (1..80).step_by(2).map(|piece| piece * 4096);
+    damaged().for_each(|offset| source.rot(offset));
+    source.checksums().scrub(&FILE, 0, u64::MAX).unwrap();
+    damaged().for_each(|offset| source.write(FILE, offset - 1, &[1]).unwrap());
+    source.lose_power(|_| 0);
+    source.sync();
+    good.heal_from(&mut source).unwrap();
+    assert!(damaged().all(|offset| (good.verdict(offset), good.stored_byte(offset)) == (Verdict::Provisional, 1)));
+}
+
+#[test]
+fn no_crash_of_a_heal_makes_copied_damage_valid_or_forgets_its_checksum() {
+    let mut source = replica(0);
+    source.truncate(FILE, 8192).unwrap();
+    source.rot(5000);
+    for calls in 0.. {
+        let mut second = Brick::new(1).in_epoch(0);
+        second.sync();
+        second.disks.lock().process.die_after(calls);
+        let is_done = second.heal_from(&mut source).is_ok() && !second.disks.lock().process.is_dead();
+        second.lose_power(|count| count - 1);
+        second.sync();
+        assert_ne!(second.read(FILE, 5000, 3), Ok(b"rot".to_vec()), "after {calls} calls");
+        if is_done {
+            let mut good = replica(2);
+            good.heal_from(&mut second).unwrap();
+            return assert_eq!((good.verdict(4096), good.stored_byte(5000)), (Verdict::Provisional, 1));
+        }
+    }
+}
+
+#[test]
+fn a_replica_that_got_the_write_into_a_bad_block_keeps_its_copy() {
+    let [mut source, mut good] = [0, 1].map(replica);
+    source.disks.lock().corrupt(SET, FILE, 4096, BadSector);
+    source.write(FILE, 5000, &[2]).and(good.write(FILE, 5000, &[2])).unwrap();
+    source.checksums().note_in_sync(2);
+    source.write(FILE, 5001, &[3]).unwrap();
+    good.heal_from(&mut source).unwrap();
+    assert_eq!(good.read(FILE, 4999, 4), Ok(vec![1, 2, 3, 1]));
+}
+
+#[test]
+fn a_change_that_the_outage_has_undone_does_not_carry_rot_to_a_good_copy() {
+    let [mut source, mut good] = [0, 1].map(replica);
+    source.rot(5000);
+    source.write(FILE, 5000, &[2]).unwrap();
+    source.lose_power(|_| 0);
+    good.heal_from(&mut source).unwrap();
+    assert_eq!((good.verdict(4096), good.stored_byte(5000)), (Verdict::Provisional, 1));
+}
+
+#[test]
+fn a_write_that_fails_does_not_make_the_rot_below_it_valid() {
+    let (mut brick, start) = (replica(0), REGIONS[1]);
+    brick.rot(start);
+    brick.write(FILE, start - 8192, &[1]).and(brick.write(FILE, start + 4096, &[1])).unwrap();
+    brick.disks.lock().fill(0, Some(0));
+    brick.write(FILE, start - 4096, &[2; 8192]).unwrap_err();
+    brick.disks.lock().fill(0, None);
+    brick.sync();
+    assert_eq!(brick.read(FILE, start, 3), Err(DAMAGED));
+}
+
+#[test]
+fn an_append_whose_record_is_lost_needs_no_other_replica() {
+    let (mut brick, size) = (replica(0), REGIONS[2] + REGION_BYTES as u64);
+    brick.write(FILE, size, b"synced").unwrap();
+    brick.fsync();
+    brick.write(FILE, size + 6, b", more").unwrap();
+    brick.raw().sync_all().unwrap();
+    brick.lose_power(|_| 0);
+    assert_eq!(brick.read(FILE, size, 99), Ok(b"synced, more".to_vec()));
+}
