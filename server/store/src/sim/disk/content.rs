@@ -168,6 +168,18 @@ impl Data {
         }
     }
 
+    /// Whether the disk has a block for this offset, and no unsynced change touches its page.
+    pub fn is_stored(&self, offset: u64) -> bool {
+        let page = page_of(offset);
+        let touches = |(_, change): &(u64, Change)| match change {
+            Change::Write(start, _) => page_of(*start) == page,
+            Change::Punch(start, end) => *start < page + PAGE_BYTES && page < *end,
+            Change::Resize(size) => *size < page + PAGE_BYTES,
+            Change::Reserve(_) => false,
+        };
+        offset < self.durable.size && self.durable.pages.contains_key(&page) && !self.unsynced.iter().any(touches)
+    }
+
     pub fn is_readable(&self, offset: u64, length: usize) -> bool {
         self.bad_pages.range(page_of(offset)..offset + length as u64).next().is_none()
     }

@@ -73,7 +73,7 @@ impl Disks {
     }
 
     /// An inode below `.brickfs`.
-    fn own(&self, set: SetId, path: &str) -> Option<Number> {
+    pub(super) fn own(&self, set: SetId, path: &str) -> Option<Number> {
         self.find(self.bricks[&set].root, format!("{DOT_DIR}/{path}").as_bytes()).ok()
     }
 

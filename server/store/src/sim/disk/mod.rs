@@ -4,11 +4,12 @@
 //! A device has an ordered journal: a power loss brings its metadata back to the state after any call since the last commit.
 //! File data follows the rules in `content`. A brick's effect log keeps a prefix of its unsynced writes.
 //!
-//! `calls` has the system calls, `tree` the inodes and the journal, and `image` reads a brick for the oracle.
+//! `calls` has the system calls, `tree` the inodes and the journal, and `image` and `pages` read a brick for the oracle.
 
 mod calls;
 pub mod content;
 mod image;
+mod pages;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -21,6 +22,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 pub use calls::{Descriptor, SimulatedPath};
 pub use image::{Fs, LIMBO, Spot};
+pub use pages::take_watched_change;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -211,8 +213,13 @@ impl Disks {
 
     /// Mounts an empty directory of a device at the path of a set's brick.
     pub fn mount(&mut self, set: SetId, device: u64) {
+        self.mount_as(set, device, &format!("set{}", set.0));
+    }
+
+    /// The same under any name. An earlier brick of the set stays at its path, but the set's number now means this one.
+    pub fn mount_as(&mut self, set: SetId, device: u64, name: &str) {
         let root = self.add_root(device);
-        self.inodes[TOP].entries.insert(format!("set{}", set.0).into(), root);
+        self.inodes[TOP].entries.insert(name.into(), root);
         self.bricks.insert(set, Mounted { root, ..Mounted::default() });
     }
 

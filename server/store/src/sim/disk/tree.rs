@@ -39,6 +39,8 @@ pub struct Inode {
     /// Of a symbolic link.
     pub target: Vec<u8>,
     pub data: Data,
+    /// The oracle is told of its changes.
+    pub is_watched: bool,
     /// The directory of the effect log of which this file is a segment.
     pub log: Option<Number>,
     /// The error with which every attempt to open it fails.
@@ -171,6 +173,9 @@ impl Disks {
 
     /// Updates an inode's ctime, and returns its attributes for further changes.
     pub(super) fn touch(&mut self, inode: Number) -> &mut Attrs {
+        if self.inodes[inode].is_watched {
+            super::pages::note_watched_change();
+        }
         self.record(inode, Undo::Attrs(inode, self.inodes[inode].attrs));
         self.inodes[inode].attrs.ctime = self.now;
         &mut self.inodes[inode].attrs
