@@ -3,7 +3,8 @@
 use super::intercept::Rules;
 use super::manager::Manager;
 use super::network::Network;
-use super::process::Node;
+use super::oracle::damage::Watched;
+use super::process::{Node, node_index};
 use super::rng::Rng;
 use super::scenario::Scenario;
 use brickfs_common::attr::Timestamp;
@@ -44,6 +45,8 @@ pub enum Event {
     LossReported,
     FlippedByte,
     BadSector,
+    /// The operator has started a `replace-brick`.
+    Replacement,
     QuotaChange,
     Snapshot,
     /// A fault has made the coordinator of a snapshot start again.
@@ -54,7 +57,7 @@ pub enum Event {
 }
 
 impl Event {
-    pub const ALL: [Event; 24] = [
+    pub const ALL: [Event; 25] = [
         Event::Failover,
         Event::Heal,
         Event::FullHealResumed,
@@ -74,6 +77,7 @@ impl Event {
         Event::LossReported,
         Event::FlippedByte,
         Event::BadSector,
+        Event::Replacement,
         Event::QuotaChange,
         Event::Snapshot,
         Event::SnapshotRetry,
@@ -124,6 +128,7 @@ pub struct Cluster {
     pub settles_transactions: AtomicBool,
     /// The causes of the findings that the nodes have stored for the verdict on health.
     pub stored_findings: Mutex<Vec<Cause>>,
+    pub watched: Watched,
     rng: Mutex<Rng>,
     report: Mutex<Report>,
 }
@@ -146,6 +151,7 @@ impl Cluster {
             runs_flushes,
             settles_transactions: true.into(),
             stored_findings: Mutex::default(),
+            watched: Watched::default(),
             rng,
             report,
         };
@@ -207,7 +213,7 @@ impl Cluster {
     pub fn end(&self) -> Report {
         let report = lock(&self.report).clone();
         for set in self.manager.map().1.live_sets() {
-            let nodes = self.scenario.nodes_of(usize::from(set.id.0));
+            let nodes = set.bricks().map(|member| node_index(member.node));
             nodes.for_each(|node| {
                 tracing::debug!(node, "set {} ends as {:?}", set.id, self.nodes[node].disks.lock().fs(set.id))
             });

@@ -26,6 +26,7 @@ mod network;
 mod oracle;
 mod process;
 mod regressions;
+mod replacement;
 mod scenario;
 mod script;
 mod scripted;
@@ -59,10 +60,10 @@ fn runtime() -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap()
 }
 
-/// Plays the history of a seed.
-fn run(seed: u64) -> Report {
+/// Plays the history of a scenario.
+fn run(scenario: Scenario) -> Report {
     runtime().block_on(async {
-        let cluster = Cluster::new(Scenario::of(seed));
+        let cluster = Cluster::new(scenario);
         let clients: Vec<Client> = (0..Scenario::CLIENTS).map(|index| Client::new(&cluster, index)).collect();
         let mounts = OnceCell::new();
         let renewals =
@@ -82,6 +83,9 @@ fn run(seed: u64) -> Report {
 async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<Mount>>) {
     cluster.nodes.iter().for_each(|node| node.start(cluster));
     tokio::spawn(manager::watch_nodes(cluster.clone()));
+    if cluster.scenario.is_light {
+        return workload::light::play(cluster, clients).await.unwrap_or_else(|finding| cluster.fail(finding));
+    }
     let Some(workload) = Workload::set_up(cluster, clients).await else { return };
     let node = cluster.below(cluster.nodes.len());
     let coherent =
@@ -95,8 +99,11 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<
         all.push(Mount::new(cluster, Scenario::CLIENTS + 2, Options { has_writeback: true, ..Options::REMOTE }).await);
     }
     let mounts = mounts.get_or_init(|| all);
-    futures::join!(workload.run(mounts), faults::inject(cluster), manager::resize(cluster));
-    workload.scrub().await;
+    let work = async {
+        futures::join!(workload.run(mounts), faults::inject(cluster), replacement::operate(cluster));
+        workload.scrub().await;
+    };
+    futures::join!(work, manager::resize(cluster));
     come_to_rest(cluster).await;
     workload.sequence.retry(&clients[0]).await.unwrap_or_else(|finding| cluster.fail(finding));
     workload.check().await;

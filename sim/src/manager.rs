@@ -5,6 +5,7 @@ use super::cluster::{Cluster, Event, lock};
 use super::disk::brick_path;
 use super::intercept::Body;
 use super::network::{self, Host};
+use super::oracle::damage;
 use super::process::{Process, node_id, node_index};
 use super::scenario::{Resizing, Scenario};
 use super::server;
@@ -118,6 +119,11 @@ impl Manager {
         lock(&self.0).volumes[version as usize - 1].clone()
     }
 
+    /// Whether a command would be applied now.
+    pub fn accepts(&self, command: &Command) -> bool {
+        apply(&lock(&self.0).cluster, command).is_ok()
+    }
+
     pub fn note_power_loss(&self, node: usize) {
         let mut state = lock(&self.0);
         state.lost_power.insert(node);
@@ -163,6 +169,8 @@ pub fn commit_now(cluster: &Cluster, command: Command) -> bool {
         let (receiver, map) = (process.clone(), state.map.clone());
         network::tell(Host::Manager, &process, async move { server::take_map(&receiver, map).await });
     }
+    drop(state);
+    damage::observe(cluster);
     true
 }
 
@@ -304,9 +312,20 @@ pub async fn carry_out(cluster: &Cluster, how: Resizing) {
         sleep(cluster.up_to(300)).await;
         commit(cluster, resizing(ResizeAction::Stop)).await;
     }
-    order(start).await;
-    let volume = lock(&cluster.manager.0).cluster.volumes[VOLUME_NAME].clone();
-    if volume.map.run().is_none_or(|run| run.state != RunState::Completed) {
+    let is_completed = || cluster.manager.map().1.run().is_some_and(|run| run.state == RunState::Completed);
+    loop {
+        let began = cluster.clock.elapsed();
+        order(start.clone()).await;
+        if is_completed() || !cluster.watched.any(|page| page.may_refuse_read(began)) {
+            break;
+        }
+        // A file stays where it is while a page has no good copy. The operator tries again when it has one.
+        while cluster.watched.any(|page| !page.is_available()) {
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+    let volume = cluster.manager.volume();
+    if !is_completed() {
         return cluster.fail(format!("the rebalance has ended as {:?}", volume.map.elastic));
     }
     cluster

@@ -5,14 +5,16 @@ use super::cluster::{Clock, Cluster, Event, lock};
 use super::disk::{self, SharedDisks};
 use super::manager::{self, VersionedMap};
 use super::network::Host;
+use super::oracle::damage;
 use super::scenario::Scenario;
 use super::server::{self, Server};
 use brickfs_common::attr::Timestamp;
-use brickfs_common::ids::{NodeId, SetId};
+use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_store::format::{BrickIdentity, initialise};
 use futures::FutureExt as _;
 use std::future::poll_fn;
 use std::panic::AssertUnwindSafe;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
@@ -46,9 +48,13 @@ impl Node {
 
     /// Prepares this node's brick of a set.
     pub fn format(&self, cluster: &Cluster, set: usize, made: Timestamp) {
+        self.format_at(cluster, set, (manager::brick_id(self.index, set), &disk::brick_path(self.index, set)), made);
+    }
+
+    /// The same with any ID and path.
+    pub fn format_at(&self, cluster: &Cluster, set: usize, (brick, path): (BrickId, &Path), made: Timestamp) {
         let device = self.index * 100 + if cluster.scenario.shares_device { 0 } else { set };
-        let (map, path) = (cluster.manager.map().1, disk::brick_path(self.index, set));
-        let (brick, set) = (manager::brick_id(self.index, set), SetId(set as u16));
+        let (map, set) = (cluster.manager.map().1, SetId(set as u16));
         let identity = BrickIdentity {
             cluster: map.cluster,
             volume: map.id,
@@ -58,8 +64,8 @@ impl Node {
             set,
             is_root_home: set == map.root_home,
         };
-        self.disks.lock().mount(set, device as u64);
-        self.disks.as_operator(|| initialise(&path, &identity, made)).unwrap();
+        self.disks.lock().mount_as(set, device as u64, &path.file_name().unwrap().to_string_lossy());
+        self.disks.as_operator(|| initialise(path, &identity, made)).unwrap();
     }
 
     /// The process, if one is running.
@@ -84,6 +90,7 @@ impl Node {
     pub fn kill(&self) {
         let Some(process) = lock(&self.process).take() else { return };
         tracing::info!("node {} dies", self.index);
+        process.cluster.watched.note_crash(self.index, false);
         process.calls.die_after(0);
         process.calls.call().ok();
         let (tasks, server) = (std::mem::take(&mut *lock(&process.tasks)), lock(&process.server).take());
@@ -115,6 +122,8 @@ impl Node {
         }
         cluster.count(Event::PowerLoss, 1);
         cluster.manager.note_power_loss(self.index);
+        cluster.watched.note_crash(self.index, true);
+        damage::observe(cluster);
     }
 }
 
@@ -189,6 +198,7 @@ impl Process {
                 let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref().copied());
                 me.cluster.fail(format!("node {} panics: {text:?}", me.node));
             }
+            damage::check_step(&me.cluster, me.node);
             if !me.is_alive() {
                 me.die_at_store_call();
             }

@@ -57,6 +57,10 @@ pub struct Scenario {
     pub has_snapshots: bool,
     /// Whether a third mount has `-o writeback`.
     pub has_writeback: bool,
+    /// How often the operator tries to replace a brick.
+    pub replacements: usize,
+    /// Whether only the programs of `workload::light` run.
+    pub is_light: bool,
     /// A script causes all faults, and no message is late by chance.
     pub is_scripted: bool,
 }
@@ -88,7 +92,28 @@ impl Scenario {
             has_quotas: rng.is_one_in(2),
             has_snapshots: rng.is_one_in(3),
             has_writeback: rng.is_one_in(2),
+            replacements: if replicas > 1 { rng.pick(&[0, 0, 1, 2]) } else { 0 },
+            is_light: false,
             is_scripted: false,
+        }
+    }
+
+    /// The light history of a seed: one set with checksums, and mostly crashes.
+    pub fn light(seed: u64) -> Scenario {
+        let (mut rng, full) = (Rng::new(seed.rotate_left(32) ^ 1), Scenario::of(seed));
+        let crashes = [(); 3].map(|()| rng.pick(&[Fault::Kill, Fault::PowerLoss, Fault::Blackout]));
+        Scenario {
+            nodes: full.replicas + full.replacements.min(1),
+            sets: 1,
+            stripe: 1,
+            resizing: Resizing::None,
+            faults: [&full.faults[..], &crashes].concat(),
+            checkpoint_ticks: full.checkpoint_ticks.or(Some(2)),
+            has_quotas: false,
+            has_snapshots: false,
+            has_writeback: false,
+            is_light: true,
+            ..full
         }
     }
 

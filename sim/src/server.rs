@@ -362,6 +362,7 @@ pub async fn take_map(process: &Process, (version, map): VersionedMap) {
     }
     let Some(Server { volume, .. }) = process.server().filter(|_| is_new()) else { return };
     *lock(&process.machine().map) = (version, map.clone());
+    super::oracle::damage::observe(&process.cluster);
     upkeep::update_map(&volume, node_id(process.node), version, VolumeMap::clone(&map));
     process.changes.send(()).ok();
 }

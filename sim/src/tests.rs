@@ -4,6 +4,7 @@
 
 use super::cluster::{Event, Report, lock};
 use super::mistakes::Mistake;
+use super::oracle::damage::{DAMAGE_IS_READ, LAST_COPY_IS_DESTROYED};
 use super::run;
 use super::scenario::{Fault, Scenario};
 use brickfs_client::mistakes::Mistake as ClientMistake;
@@ -16,16 +17,22 @@ use tracing_subscriber::fmt::time::FormatTime;
 
 /// The seeds of an ordinary test run.
 const SEEDS: u64 = 60;
+/// The same for light histories.
+const LIGHT_SEEDS: u64 = 60;
 /// The seeds among which a planted mistake must be found. The search ends at the first that finds it.
 const SEARCHED_SEEDS: u64 = 1200;
+
+/// A kind of history: `Scenario::of` or `Scenario::light`.
+type Kind = fn(u64) -> Scenario;
 
 fn env_number(key: &str) -> Option<u64> {
     std::env::var(key).ok()?.parse().ok()
 }
 
-fn describe(seed: u64, report: &Report) -> String {
-    let replay = format!("BRICKFS_SIM_SEED={seed} cargo test -p brickfs-sim every_seed -- --nocapture");
-    format!("{:?}\n{}\nreplay: {replay}\n", Scenario::of(seed), report.findings.join("\n"))
+fn describe(scenario: &Scenario, report: &Report) -> String {
+    let test = if scenario.is_light { "overlapping_damage" } else { "every_seed" };
+    let replay = format!("BRICKFS_SIM_SEED={} cargo test -p brickfs-sim {test} -- --nocapture", scenario.seed);
+    format!("{scenario:?}\n{}\nreplay: {replay}\n", report.findings.join("\n"))
 }
 
 /// Stamps log lines with the virtual time.
@@ -44,14 +51,14 @@ pub fn log() -> impl tracing::Subscriber {
 }
 
 /// Runs seeds on `BRICKFS_SIM_THREADS` threads, and prints each failure at once.
-fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Report> {
+fn run_all(kind: Kind, seeds: Range<u64>) -> BTreeMap<u64, Report> {
     let (seeds, reports) = (Mutex::new(seeds), Mutex::new(BTreeMap::new()));
     let next = || lock(&seeds).next();
     let work = || {
         while let Some(seed) = next() {
-            let report = run(seed);
+            let report = run(kind(seed));
             if !report.findings.is_empty() {
-                eprintln!("{}", describe(seed, &report));
+                eprintln!("{}", describe(&kind(seed), &report));
             }
             lock(&reports).insert(seed, report);
         }
@@ -64,14 +71,26 @@ fn run_all(seeds: Range<u64>) -> BTreeMap<u64, Report> {
 
 #[test] // N1-N5, R1-R6, R9, R10
 fn every_seed_keeps_the_promises() {
+    check_seeds(Scenario::of, SEEDS, &Event::ALL);
+}
+
+#[test]
+fn overlapping_damage_is_not_served_and_spares_the_last_good_copy() {
+    use Event::{BadSector, Failover, FlippedByte, Heal, KillAtStoreCall, PowerLoss, Replacement};
+    let events = [BadSector, Failover, FlippedByte, Heal, KillAtStoreCall, PowerLoss, Replacement];
+    check_seeds(Scenario::light, LIGHT_SEEDS, &events);
+}
+
+/// Requires that the seeds pass, and that each of the events occurs in some of them.
+fn check_seeds(kind: Kind, usual_count: u64, events: &[Event]) {
     if let Some(seed) = env_number("BRICKFS_SIM_SEED") {
-        let report = tracing::subscriber::with_default(log(), || run(seed));
-        return assert!(report.findings.is_empty(), "{}", describe(seed, &report));
+        let report = tracing::subscriber::with_default(log(), || run(kind(seed)));
+        return assert!(report.findings.is_empty(), "{}", describe(&kind(seed), &report));
     }
     let (first, count) =
-        (env_number("BRICKFS_SIM_FIRST").unwrap_or(0), env_number("BRICKFS_SIM_SEEDS").unwrap_or(SEEDS));
+        (env_number("BRICKFS_SIM_FIRST").unwrap_or(0), env_number("BRICKFS_SIM_SEEDS").unwrap_or(usual_count));
     let (mut failed, mut histories_with) = (Vec::new(), BTreeMap::<Event, u64>::new());
-    for (seed, report) in run_all(first..first + count) {
+    for (seed, report) in run_all(kind, first..first + count) {
         for (event, times) in report.events {
             *histories_with.entry(event).or_default() += u64::from(times > 0);
         }
@@ -79,8 +98,8 @@ fn every_seed_keeps_the_promises() {
     }
     eprintln!("of {count} histories, so many had each event: {histories_with:?}");
     assert!(failed.is_empty(), "these seeds fail: {failed:?}");
-    for event in Event::ALL {
-        let histories = histories_with.get(&event).copied().unwrap_or(0);
+    for event in events {
+        let histories = histories_with.get(event).copied().unwrap_or(0);
         assert!(histories >= count / 50, "only {histories} of {count} histories had the event {event:?}");
     }
 }
@@ -88,7 +107,9 @@ fn every_seed_keeps_the_promises() {
 #[test]
 fn a_seed_always_gives_the_same_history() {
     for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(8) {
-        assert_eq!(run(seed), run(seed), "{:?}", Scenario::of(seed));
+        for scenario in [Scenario::of(seed), Scenario::light(seed)] {
+            assert_eq!(run(scenario.clone()), run(scenario.clone()), "{scenario:?}");
+        }
     }
 }
 
@@ -105,27 +126,35 @@ fn is_promising(scenario: &Scenario, mistake: Mistake) -> bool {
 /// Requires that one of the seeds passes, and ends in a finding that contains `symptom` when it is run with a bug.
 ///
 /// `known` showed it last, and is tried first. Any change to a message can alter its history, and then the search goes on.
-fn assert_shown(known: u64, seeds: impl Iterator<Item = u64>, run_with_bug: impl Fn(u64) -> Report, symptom: &str) {
+fn assert_shown(
+    kind: Kind,
+    known: u64,
+    seeds: impl Iterator<Item = u64>,
+    run_with_bug: impl Fn(Scenario) -> Report,
+    symptom: &str,
+) {
     let mut seeds = std::iter::once(known).chain(seeds);
-    let seed = seeds.find(|seed| run_with_bug(*seed).findings.iter().any(|finding| finding.contains(symptom)));
+    let seed = seeds.find(|seed| run_with_bug(kind(*seed)).findings.iter().any(|finding| finding.contains(symptom)));
     let seed = seed.unwrap_or_else(|| panic!("no seed shows '{symptom}'"));
     eprintln!("seed {seed} shows '{symptom}'");
-    assert_eq!(run(seed).findings, Vec::<String>::new(), "seed {seed} fails without the bug too");
+    assert_eq!(run(kind(seed)).findings, Vec::<String>::new(), "seed {seed} fails without the bug too");
 }
 
+/// Searches the light histories for violations of the two rules about damage, and the full ones for everything else.
 fn assert_found(mistake: Mistake, known: u64, symptom: &str) {
+    let is_damage = [DAMAGE_IS_READ, LAST_COPY_IS_DESTROYED].contains(&symptom);
+    let kind: Kind = if is_damage { Scenario::light } else { Scenario::of };
     let needs_replicas = mistake != Mistake::RedoTrustsAppend;
-    let mut seeds: Vec<u64> =
-        (0..SEARCHED_SEEDS).filter(|seed| (Scenario::of(*seed).replicas > 1) == needs_replicas).collect();
-    seeds.sort_by_key(|seed| !is_promising(&Scenario::of(*seed), mistake));
-    assert_shown(known, seeds.into_iter(), |seed| mistake.during(|| run(seed)), symptom);
+    let mut seeds: Vec<u64> = (0..SEARCHED_SEEDS).filter(|seed| (kind(*seed).replicas > 1) == needs_replicas).collect();
+    seeds.sort_by_key(|seed| !is_promising(&kind(*seed), mistake));
+    assert_shown(kind, known, seeds.into_iter(), |it| mistake.during(|| run(it)), symptom);
 }
 
 fn assert_found_in_client(mistake: ClientMistake, known: u64, symptom: &str) {
     let needs_blackout = mistake == ClientMistake::HidesPowerLoss;
     let seeds =
         (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).faults.contains(&Fault::Blackout) == needs_blackout);
-    assert_shown(known, seeds, |seed| mistake.during(|| run(seed)), symptom);
+    assert_shown(Scenario::of, known, seeds, |it| mistake.during(|| run(it)), symptom);
 }
 
 #[test]
@@ -156,7 +185,7 @@ fn mistakes_with_queued_changes_are_found() {
         (ClientMistake::ReturnsPermitEarly, 7, "another client misses"),
         (ClientMistake::FsyncSkipsBacklog, 21, "a sync has succeeded without the queued"),
     ] {
-        assert_shown(known, seeds(), |seed| mistake.during(|| run(seed)), symptom);
+        assert_shown(Scenario::of, known, seeds(), |it| mistake.during(|| run(it)), symptom);
     }
 }
 

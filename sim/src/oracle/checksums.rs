@@ -16,6 +16,11 @@ fn ledgers(cluster: &Cluster) -> Vec<(&Node, SetId, Checksums)> {
     all
 }
 
+/// Whether all open bricks that are to keep checksums have begun to.
+pub fn are_started(cluster: &Cluster) -> bool {
+    ledgers(cluster).iter().all(|(_, _, checksums)| checksums.status().is_on)
+}
+
 /// A brick that still lacks checksums, if there is one.
 pub fn unrest(cluster: &Cluster) -> Option<String> {
     ledgers(cluster).into_iter().find_map(|(node, set, checksums)| {

@@ -2,7 +2,8 @@
 
 pub(super) mod answers;
 pub mod bricks;
-mod checksums;
+pub(super) mod checksums;
+pub(super) mod damage;
 pub(super) mod quotas;
 pub(super) mod snapshots;
 pub mod tree;
@@ -15,14 +16,14 @@ use brickfs_common::ids::{Gfid, SetId};
 use std::collections::BTreeSet;
 use tree::Tree;
 
-/// Why the volume is not at rest yet, if it is not.
-pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
+/// Why some replica is not up to date yet, if that is so.
+pub(super) fn unhealed(cluster: &Cluster) -> Option<String> {
     let (version, map) = cluster.manager.map();
     if let Some(node) = cluster.nodes.iter().find(|node| lock(&node.map).0 != version) {
         return Some(format!("node {} has an old map", node.index));
     }
     for set in map.live_sets() {
-        if !set.is_whole() {
+        if !set.is_whole() || set.incoming.is_some() {
             return Some(format!("set {} is not whole", set.id));
         }
         for node in set.members.iter().map(|member| node_index(member.node)) {
@@ -33,7 +34,20 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
             if brick.lost_power || brick.is_unseen && is_primary {
                 return Some(format!("set {} has not recovered from a power loss on node {node}", set.id));
             }
-            if let Some(leftovers) = bricks::leftovers(&map, &disks.fs(set.id)) {
+        }
+    }
+    None
+}
+
+/// Why the volume is not at rest yet, if it is not.
+pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
+    if let Some(reason) = unhealed(cluster) {
+        return Some(reason);
+    }
+    let map = cluster.manager.map().1;
+    for set in map.live_sets() {
+        for node in set.members.iter().map(|member| node_index(member.node)) {
+            if let Some(leftovers) = bricks::leftovers(&map, &cluster.nodes[node].disks.lock().fs(set.id)) {
                 return Some(format!("set {} has on node {node}: {leftovers}", set.id));
             }
         }

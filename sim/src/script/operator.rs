@@ -39,6 +39,13 @@ impl Stage<'_> {
         self.command(Command::ChangeSet(ChangeSet { set, change: SetChange::PromotePrimary { brick }, now_ms: 0 }));
     }
 
+    /// Starts to replace a set's brick on node `from` by a new one on node `to`, which must be up. The nodes may be the
+    /// same if the old brick is out of sync. The new brick's path is in the map. `rest` waits for the end.
+    #[track_caller]
+    pub fn replace_brick(&self, set: u16, from: usize, to: usize) {
+        assert!(crate::replacement::start(&self.cluster, SetId(set), from, to), "the replacement is refused");
+    }
+
     /// Adds a set, or a stripe group, and waits until it has joined.
     #[track_caller]
     pub fn add_set(&self) {

@@ -23,6 +23,7 @@ mod quotas;
 mod races;
 mod recovery_scan;
 mod repairs;
+mod replacements;
 mod replica_crashes;
 mod resizing;
 mod resumed_jobs;

@@ -6,7 +6,7 @@
 //! | `appends` | append records to a shared file | a request runs exactly once |
 //! | `private_names` | create, rename and remove names that nobody else uses | each result is predictable; synced names survive |
 //! | `old_trees` | remove trees that have long been synced | replicas agree on a removal that no log has kept |
-//! | `rot` | read and write a file that disks damage | no wrong byte is read; damage is repaired; no false alarm |
+//! | `rot` | read and write a file that disks damage | no wrong byte is read; no last copy is destroyed; damage is repaired; no false alarm |
 //! | `shared_names` | race for a few names with every name operation | N1 to N5 |
 //! | `tenants` | change a tree while quotas are set and removed | usage equals a recount |
 //! | `sequence` | write numbers across sets while snapshots are taken | a snapshot holds a prefix |
@@ -17,7 +17,9 @@
 mod appends;
 mod cached;
 mod file;
+mod floor;
 mod journal;
+pub mod light;
 mod old_trees;
 mod private_names;
 mod registers;
@@ -106,7 +108,7 @@ impl<'a> Workload<'a> {
                     Journal::set_up(cluster, client, root, "journal0").await?,
                     Journal::set_up(cluster, client, root, "journal1").await?,
                 ],
-                rot: Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?).await?,
+                rot: Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?, 0).await?,
                 tenants: Tenants::set_up(cluster, client, root).await?,
                 sequence: Sequence::set_up(cluster, client, root).await?,
                 unpacker: Unpacker::set_up(cluster, client, root).await?,
@@ -131,7 +133,7 @@ impl<'a> Workload<'a> {
             self.repeat(end, || self.appends.append(other)),
             self.repeat(end, || self.renamer.rename(other)),
             self.repeat(end, || self.creator.create(one)),
-            self.repeat(end, || self.rot.step(one, other)),
+            self.rot.run([one, other], end, 1_500).boxed_local(),
             self.repeat(end, || self.pruner.prune(other)),
             self.repeat(end, || self.shared_names.change(one)),
             self.repeat(end, || self.shared_names.change(other)),

@@ -1,10 +1,9 @@
 //! Treats some bytes of a file as registers with one writer and several readers.
 //!
-//! Every change gives a register a new version. A version is *confirmed* once its writer has the reply or a reader has seen
-//! it, and *durable* once an fsync has covered it. A read may not return anything older than a durable version. It may return
-//! something older than a confirmed one only if the server reports a power loss in between, by another verifier.
+//! Every change gives a register a new version. `floor` says which versions a read may return.
 
 use super::file::File;
+use super::floor::Floor;
 use crate::client::{Client, Verifier};
 use crate::cluster::{Cluster, Event};
 use crate::disk::content::PAGE_BYTES;
@@ -22,22 +21,7 @@ const PAIRS: [u64; 4] =
 struct Register {
     /// The value of each version. A hole or a byte beyond the end of the file is zero.
     values: Vec<u8>,
-    confirmed: Vec<(usize, Verifier)>,
-    durable: usize,
-}
-
-impl Register {
-    /// The oldest version that a server with this verifier may have.
-    fn floor(&self, cluster: &Cluster, now: Verifier) -> usize {
-        // A move syncs the file, so only a loss at the old home can have taken a version.
-        let is_kept = |then: &Verifier| *then == now || then.set != now.set && !cluster.manager.may_lose(then.set);
-        self.confirmed.iter().filter(|(_, then)| is_kept(then)).map(|(it, _)| *it).fold(self.durable, usize::max)
-    }
-
-    fn confirm(&mut self, version: usize, verifier: Verifier) {
-        self.confirmed.retain(|(older, then)| *then != verifier || *older > version);
-        self.confirmed.push((version, verifier));
-    }
+    floor: Floor,
 }
 
 /// The registers of one file.
@@ -49,7 +33,7 @@ pub struct Registers<'a> {
 
 impl<'a> Registers<'a> {
     pub fn new(cluster: &'a Cluster, object: ObjectRef) -> Registers<'a> {
-        let empty = || Register { values: vec![0], confirmed: Vec::new(), durable: 0 };
+        let empty = || Register { values: vec![0], floor: Floor::default() };
         let pairs = RefCell::new(PAIRS.map(|_| [empty(), empty()]));
         Registers { file: File::new(cluster, object), pairs, last_value: Cell::new(0) }
     }
@@ -67,7 +51,7 @@ impl<'a> Registers<'a> {
             1 => self.set(one, 0, file.punch(client, offset, 2)).await,
             2 | 3 => self.sync(pair, file.sync(client, offset)).await,
             4 => self.set(one, value, file.write(client, offset, &[value; 2], true)).await.map(|()| {
-                self.pairs.borrow_mut()[pair].iter_mut().for_each(|it| it.durable = it.values.len() - 1);
+                self.pairs.borrow_mut()[pair].iter_mut().for_each(|it| it.floor.durable = it.values.len() - 1);
             }),
             _ => self.set(one, value, file.write(client, offset, &[value; 2], false)).await,
         };
@@ -77,7 +61,7 @@ impl<'a> Registers<'a> {
     /// Cuts the file before a pair. If that removes synced data of a striped file, the home answers for all pieces.
     /// Otherwise each set may lose its share, and the truncation is repeated after a power loss, as a mount does.
     async fn truncate(&self, client: &Client, pair: usize) -> Result<(), Errno> {
-        let is_synced = |it: &Register| it.durable + 1 == it.values.len() && it.values[it.durable] != 0;
+        let is_synced = |it: &Register| it.floor.durable + 1 == it.values.len() && it.values[it.floor.durable] != 0;
         let cuts_synced = self.pairs.borrow()[pair..].iter().flatten().any(is_synced);
         if cuts_synced || self.file.cluster.scenario.stripe == 1 {
             return self.set(pair..PAIRS.len(), 0, self.file.truncate(client, PAIRS[pair])).await;
@@ -89,7 +73,7 @@ impl<'a> Registers<'a> {
             before = std::mem::replace(&mut after, self.verifiers(client).await?);
         }
         for (registers, verifier) in self.pairs.borrow_mut().iter_mut().zip(after).skip(pair) {
-            registers.iter_mut().for_each(|it| it.confirm(it.values.len() - 1, verifier));
+            registers.iter_mut().for_each(|it| it.floor.confirm(it.values.len() - 1, verifier));
         }
         Ok(())
     }
@@ -110,7 +94,10 @@ impl<'a> Registers<'a> {
     ) -> Result<(), Errno> {
         self.pairs.borrow_mut()[pairs.clone()].iter_mut().flatten().for_each(|it| it.values.push(value));
         let verifier = call.await?;
-        self.pairs.borrow_mut()[pairs].iter_mut().flatten().for_each(|it| it.confirm(it.values.len() - 1, verifier));
+        self.pairs.borrow_mut()[pairs]
+            .iter_mut()
+            .flatten()
+            .for_each(|it| it.floor.confirm(it.values.len() - 1, verifier));
         Ok(())
     }
 
@@ -119,7 +106,7 @@ impl<'a> Registers<'a> {
         let before = self.pairs.borrow()[pair].clone();
         let verifier = call.await?;
         for (register, before) in self.pairs.borrow_mut()[pair].iter_mut().zip(before) {
-            register.durable = before.floor(self.file.cluster, verifier);
+            register.floor.durable = before.floor.at(self.file.cluster, verifier);
         }
         Ok(())
     }
@@ -142,16 +129,17 @@ impl<'a> Registers<'a> {
         let read = self.file.read(client, offset, 2).await;
         let (data, verifier) = read.map_err(|errno| format!("a read of {gfid} at {offset} fails: {errno}"))?;
         for (index, (register, before)) in self.pairs.borrow_mut()[pair].iter_mut().zip(before).enumerate() {
-            let (value, floor) = (data.get(index).copied().unwrap_or(0), before.floor(cluster, verifier));
+            let (value, floor) = (data.get(index).copied().unwrap_or(0), before.floor.at(cluster, verifier));
             let Some(version) = (floor..register.values.len()).find(|it| register.values[*it] == value) else {
-                let what = if register.values[before.durable..].contains(&value) { "acknowledged" } else { "synced" };
+                let what =
+                    if register.values[before.floor.durable..].contains(&value) { "acknowledged" } else { "synced" };
                 return Err(format!(
                     "{what} data is lost: {gfid} has {value} at {offset}+{index}, {verifier:?}, {before:?}"
                 ));
             };
-            let is_undone = before.confirmed.iter().any(|(it, _)| !register.values[*it..].contains(&value));
+            let is_undone = before.floor.confirmed.iter().any(|(it, _)| !register.values[*it..].contains(&value));
             cluster.count(Event::UnsyncedDataLost, u64::from(is_undone));
-            register.confirm(version, verifier);
+            register.floor.confirm(version, verifier);
         }
         Ok(())
     }

@@ -1,208 +1,289 @@
-//! Flips bytes and breaks sectors of a file on some of its replicas, while programs read and write it.
+//! Flips bytes and breaks sectors of a file on any of its replicas, while one program writes it and another reads it.
 //!
-//! Each page is damaged at most once, so that the program knows whether a good copy is left. A crash drops the checksums of
-//! recent writes, so a page is damaged after a checkpoint. A power loss can drop more, so in such histories a scrub finds
-//! the damage at once.
+//! The damage waits for nothing: a replica may be down, out of sync or in a heal, and the page may have been written or
+//! damaged just before. `oracle::damage` knows from the disks what a read may return.
 
 use super::file::File;
-use crate::client::Client;
+use super::floor::Floor;
+use crate::client::{Client, Verifier};
 use crate::cluster::{Cluster, Event};
 use crate::disk::content::{Corruption, PAGE_BYTES};
-use crate::process::Node;
+use crate::oracle::damage::page::{HEAD_BYTES, LABEL_BYTES, Page, Replica, Stamp, is_intact};
+use crate::oracle::damage::{self, DAMAGE_IS_READ};
 use crate::scenario::Resizing;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::SetId;
-use brickfs_store::checksums::{Checkpoint, Checksums};
-use brickfs_store::files::Flush;
-use std::cell::RefCell;
+use brickfs_common::ids::BrickId;
+use brickfs_store::checksums::Checksums;
+use futures::future::join_all;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 const PAGES: usize = 6;
-/// Writes change the first byte of a page, and flips this one.
-const FLIPPED: u64 = 1;
+/// This page is never damaged, so that a mark which spreads from its neighbours is found.
+const SPARED: usize = 1;
+const POLL: Duration = Duration::from_millis(600);
 
-/// The damage to one page.
-#[derive(Clone, Copy)]
-struct Damage {
-    how: Corruption,
-    set: SetId,
-    /// The set's epoch at the time. While it lasts, the good replica is in sync.
-    epoch: u64,
-    /// No replica was spared, or the spared one may have missed a write.
-    may_be_lost: bool,
-}
-
-#[derive(Clone, Copy, Default)]
-struct Page {
-    version: u8,
-    damage: Option<Damage>,
-}
-
-fn content(version: u8) -> Vec<u8> {
-    [&[version, 7][..], &[0; PAGE_BYTES as usize - 2]].concat()
-}
-
-fn offset_of(page: usize) -> u64 {
-    page as u64 * PAGE_BYTES
-}
-
-/// The program.
+/// The programs.
 pub struct Rot<'a> {
     file: File<'a>,
-    pages: RefCell<[Page; PAGES]>,
+    offsets: [u64; PAGES],
+    /// For each page, those of its head and its body.
+    floors: RefCell<[[Floor; 2]; PAGES]>,
+    /// The page that was chosen last.
+    recent: Cell<usize>,
+    /// Each damage hits another byte, so that two disks never agree on it.
+    damages: Cell<u64>,
+    /// The bricks that have had checksums of the file. A new brick cannot notice damage before that.
+    protected: RefCell<BTreeSet<BrickId>>,
+    /// The pages as the oracle knew them before the restore, by offset.
+    last_known: RefCell<BTreeMap<u64, Page>>,
 }
 
 impl<'a> Rot<'a> {
-    pub async fn set_up(cluster: &'a Cluster, client: &Client, object: ObjectRef) -> Result<Rot<'a>, Errno> {
-        let file = File::new(cluster, object);
-        file.write(client, 0, &content(0).repeat(PAGES), true).await?;
-        Ok(Rot { file, pages: RefCell::default() })
+    /// Fills the file. Its two halves are `gap_pages` apart.
+    pub async fn set_up(
+        cluster: &'a Cluster,
+        client: &Client,
+        object: ObjectRef,
+        gap_pages: u64,
+    ) -> Result<Rot<'a>, Errno> {
+        let offsets =
+            std::array::from_fn(|page| (page as u64 + if page < PAGES / 2 { 0 } else { gap_pages }) * PAGE_BYTES);
+        let (floors, recent, damages, protected, last_known) = Default::default();
+        let rot = Rot { file: File::new(cluster, object), offsets, floors, recent, damages, protected, last_known };
+        while !crate::oracle::checksums::are_started(cluster) {
+            sleep(Duration::from_millis(100)).await;
+        }
+        for half in offsets.chunks(PAGES / 2) {
+            let pages = Vec::from_iter(half.iter().map(|offset| Stamp { head: 1, body: 1 }.content(*offset)));
+            rot.file.write(client, half[0], &pages.concat(), true).await?;
+        }
+        cluster.watched.add(object.gfid, &offsets);
+        damage::observe(cluster);
+        rot.note_protected();
+        Ok(rot)
     }
 
-    /// The open bricks on which the file has its name.
-    fn replicas(&self) -> Vec<(&'a Node, SetId, Checksums, Flush)> {
-        let (mut found, gfid) = (Vec::new(), &self.file.object.gfid);
-        for node in &self.file.cluster.nodes {
-            let Some(server) = node.process().and_then(|process| process.server()) else { continue };
-            for engine in server.volume.lock().bricks() {
-                if engine.store().link_count(gfid) == Ok(1) {
-                    found.push((node, engine.id(), engine.disk().checksums().clone(), engine.disk().flusher()));
-                }
+    fn with_page<R>(&self, index: usize, work: impl FnOnce(&mut Page) -> R) -> R {
+        self.file.cluster.watched.with(self.file.object.gfid, self.offsets[index], work)
+    }
+
+    fn page(&self, index: usize) -> Page {
+        self.with_page(index, |page| page.clone())
+    }
+
+    fn describe(&self, index: usize) -> String {
+        format!("{} at {} {}", self.file.object.gfid, self.offsets[index], self.page(index))
+    }
+
+    /// Often the page that another program has just chosen, so that they meet.
+    fn choose_page(&self) -> usize {
+        if !self.file.cluster.is_one_in(3) {
+            self.recent.set(self.file.cluster.below(PAGES));
+        }
+        self.recent.get()
+    }
+
+    /// The checksums of a replica, if its brick is open.
+    fn checksums(&self, replica: Replica) -> Option<Checksums> {
+        let server = self.file.cluster.nodes[replica.node].process()?.server()?;
+        let mut volume = server.volume.lock();
+        let engine = volume.brick(replica.set)?;
+        let is_it = engine.replaceable_brick().is_none_or(|(brick, _)| brick == replica.brick);
+        is_it.then(|| engine.disk().checksums().clone())
+    }
+
+    fn note_protected(&self) {
+        let (gfid, size) = (self.file.object.gfid, self.offsets[PAGES - 1] + PAGE_BYTES);
+        for replica in self.page(0).replicas() {
+            // A process must not die of a call that the simulator makes.
+            let is_safe = self.file.cluster.nodes[replica.node].process().is_some_and(|it| !it.calls.is_doomed());
+            let is_known = self.protected.borrow().contains(&replica.brick);
+            if is_safe && !is_known && self.checksums(replica).is_some_and(|it| it.covers(&gfid, 0..size)) {
+                self.protected.borrow_mut().insert(replica.brick);
             }
         }
-        found
     }
 
-    fn has_set_changed(&self, damage: Damage) -> bool {
-        self.file.cluster.manager.map().1.sets[usize::from(damage.set.0)].epoch != damage.epoch
-    }
-
-    /// Damages a page, unless a replica is away or the file is being handed over.
-    fn damage(&self, page: usize) -> Option<Damage> {
-        let (cluster, gfid, mut replicas) = (self.file.cluster, self.file.object.gfid, self.replicas());
-        let (scenario, set) = (&cluster.scenario, replicas.first()?.1);
-        let (map, range) = (&cluster.manager.map().1.sets[usize::from(set.0)], offset_of(page)..offset_of(page + 1));
-        let is_ready = |(node, of, checksums, _): &(&Node, SetId, Checksums, Flush)| {
-            let is_doomed = node.process().is_none_or(|process| process.calls.is_doomed());
-            *of == set
-                && !is_doomed
-                && !node.disks.lock().brick(set).lost_power
-                && checksums.covers(&gfid, range.clone())
-        };
-        if !map.is_whole() || replicas.len() != scenario.replicas || !replicas.iter().all(is_ready) {
-            return None;
+    /// Damages a page on some replicas.
+    fn damage(&self) {
+        let (cluster, gfid, index) = (self.file.cluster, self.file.object.gfid, self.choose_page());
+        if index == SPARED {
+            return;
         }
-        // A file without a good copy would stop a rebalance.
-        let spares_one = scenario.resizing != Resizing::None || scenario.replicas > 1 && !cluster.is_one_in(8);
-        if spares_one {
-            drop(replicas.remove(cluster.below(replicas.len())));
-            replicas.retain(|_| !cluster.is_one_in(4));
+        self.note_protected();
+        let page = self.page(index);
+        let (mut victims, good) = (Vec::from_iter(page.replicas()), Vec::from_iter(page.good_replicas()));
+        // The rules say little about a page without a good copy, and such a page holds up a rebalance.
+        if !cluster.is_one_in(if cluster.scenario.resizing == Resizing::None { 3 } else { 16 }) {
+            let spared = (!good.is_empty()).then(|| cluster.rng().pick(&good));
+            victims.retain(|it| spared.is_some_and(|spared| spared != *it));
         }
-        let (how, event) = cluster
-            .rng()
-            .pick(&[(Corruption::FlippedByte, Event::FlippedByte), (Corruption::BadSector, Event::BadSector)]);
-        let damage = replicas.first().map(|_| Damage { how, set, epoch: map.epoch, may_be_lost: !spares_one });
-        for (node, _, checksums, flush) in replicas {
-            tracing::info!("fault: {how:?} in page {page} of {gfid} on node {}", node.index);
-            cluster.count(event, 1);
-            checksums.keep_up(Duration::ZERO, Checkpoint::Complete, flush);
-            node.disks.lock().corrupt(set, gfid, range.start + FLIPPED, how);
-            if scenario.loses_power() || cluster.is_one_in(4) {
-                checksums.scrub(&gfid, range.start, PAGE_BYTES).expect("a scrub reads the page");
+        victims.retain(|it| self.protected.borrow().contains(&it.brick) && !cluster.is_one_in(3));
+        for Replica { set, node, .. } in victims {
+            let (how, event) = match cluster.is_one_in(3) {
+                true => (Corruption::BadSector, Event::BadSector),
+                false => (Corruption::FlippedByte, Event::FlippedByte),
+            };
+            let offset = self.offsets[index] + LABEL_BYTES as u64 + self.damages.get();
+            if cluster.nodes[node].disks.lock().corrupt_stored(set, gfid, offset, how) {
+                tracing::info!("fault: {how:?} in {gfid} at {} on node {node}", self.offsets[index]);
+                self.damages.set(self.damages.get() + 1);
+                cluster.count(event, 1);
             }
         }
-        damage
+        damage::observe(cluster);
     }
 
-    /// Damages a page if it is still intact, and reads it. It may write to it at the same time.
-    pub async fn step(&self, reader: &Client, writer: &Client) -> Result<(), String> {
-        let (cluster, scenario) = (self.file.cluster, &self.file.cluster.scenario);
-        sleep(cluster.up_to(1_500)).await;
-        let index = cluster.below(PAGES);
-        let mut page = self.pages.borrow()[index];
-        page.damage = page.damage.or_else(|| self.damage(index));
-        self.pages.borrow_mut()[index] = page;
-        let may_write = !scenario.loses_power() && scenario.resizing == Resizing::None;
-        if !may_write || page.damage.is_none() {
-            return if cluster.is_one_in(3) { Ok(()) } else { self.read(reader, index, &[page.version]).await };
+    /// One operation of the file's only writer. A read of the same page may race with it.
+    async fn change(&self, writer: &Client, reader: &Client) -> Result<(), String> {
+        let (cluster, index) = (self.file.cluster, self.choose_page());
+        if cluster.is_one_in(8) {
+            let synced = self.file.sync(writer, 0).await;
+            let verifier = synced.map_err(|errno| format!("a sync of {} fails: {errno}", self.file.object.gfid))?;
+            (0..PAGES).for_each(|index| self.note_synced(index, verifier));
+            return Ok(());
         }
-        let versions = [page.version, page.version + 1];
+        let read = async { if cluster.is_one_in(4) { self.read(reader, index).await } else { Ok(()) } };
         let write = async {
             sleep(cluster.up_to(10)).await;
-            self.file.write(writer, offset_of(index), &versions[1..], false).await
+            let length = cluster.rng().pick(&[HEAD_BYTES, PAGE_BYTES as usize]);
+            self.write(writer, index, length, cluster.is_one_in(2)).await
         };
-        let (read, written) = futures::join!(self.read(reader, index, &versions), write);
-        page.damage.iter_mut().for_each(|it| it.may_be_lost |= self.has_set_changed(*it));
-        // The last replica refuses to write a part of a page that it cannot read.
-        let may_refuse = page.damage.is_some_and(|it| it.how == Corruption::BadSector && it.may_be_lost);
-        match written {
-            Ok(_) => page.version = versions[1],
-            Err(Errno::EIO) if may_refuse => {}
-            Err(errno) => return Err(format!("a write to damaged page {index} fails: {errno}")),
-        }
-        self.pages.borrow_mut()[index] = page;
-        read
+        let (read, written) = futures::join!(read, write);
+        read.and(written)
     }
 
-    async fn read(&self, client: &Client, index: usize, versions: &[u8]) -> Result<(), String> {
-        let (damage, gfid) = (self.pages.borrow()[index].damage, self.file.object.gfid);
-        match self.file.read(client, offset_of(index), PAGE_BYTES as u32).await {
-            Ok((data, _)) if versions.iter().any(|version| data == content(*version)) => Ok(()),
-            Ok((data, _)) => Err(format!("page {index} of {gfid} begins with {:?}, not {versions:?}", data.get(..2))),
-            Err(Errno::EIO) if damage.is_some_and(|it| it.may_be_lost || self.has_set_changed(it)) => Ok(()),
-            Err(errno) => Err(format!("page {index} of {gfid} has a good replica, but a read fails: {errno}")),
+    async fn write(&self, client: &Client, index: usize, length: usize, sync: bool) -> Result<(), String> {
+        let (cluster, offset, is_partial) = (self.file.cluster, self.offsets[index], length == HEAD_BYTES);
+        let (start, number) = (cluster.clock.elapsed(), self.with_page(index, Page::begin_write));
+        let data = Stamp { head: number, body: number }.content(offset);
+        let verifier = match self.file.write(client, offset, &data[..length], sync).await {
+            Ok(verifier) => verifier,
+            Err(Errno::EIO) if is_partial && self.page(index).may_refuse_write(start) => return Ok(()),
+            Err(errno) => return Err(format!("a write of {length} bytes fails: {errno}: {}", self.describe(index))),
+        };
+        let parts = if is_partial { 1 } else { 2 };
+        self.floors.borrow_mut()[index][..parts].iter_mut().for_each(|floor| floor.confirm(number, verifier));
+        self.with_page(index, |page| page.note_acknowledged(number));
+        if sync {
+            self.note_synced(index, verifier);
         }
+        Ok(())
     }
 
-    /// Restores the pages that may be lost, as from a backup. All others have to be repaired once they are marked.
+    fn note_synced(&self, index: usize, verifier: Verifier) {
+        let floors = &mut self.floors.borrow_mut()[index];
+        floors.iter_mut().for_each(|floor| floor.durable = floor.at(self.file.cluster, verifier));
+        self.with_page(index, |page| page.note_synced(floors[0].durable));
+    }
+
+    async fn read(&self, client: &Client, index: usize) -> Result<(), String> {
+        let (cluster, offset) = (self.file.cluster, self.offsets[index]);
+        damage::observe(cluster);
+        let (start, before) = (cluster.clock.elapsed(), self.floors.borrow()[index].clone());
+        let read = self.file.read(client, offset, PAGE_BYTES as u32).await;
+        let (page, finding) = (self.page(index), |text: &str| Err(format!("{text}: {}", self.describe(index))));
+        let (data, verifier) = match read {
+            Ok(answer) => answer,
+            Err(Errno::EIO) if page.may_refuse_read(start) => return Ok(()),
+            Err(errno) => return finding(&format!("a read fails despite a good replica: {errno}")),
+        };
+        let stamp = Stamp::of(&data);
+        match is_intact(&data, offset) {
+            true => {}
+            false if page.was_good_since(start) => return finding(DAMAGE_IS_READ),
+            false if page.may_be_unverified(stamp) => return Ok(()),
+            false => return finding("a read returns damaged bytes although no crash has cost their checksum"),
+        }
+        for (part, number) in [stamp.head, stamp.body].into_iter().enumerate() {
+            if number < before[part].at(cluster, verifier) {
+                let what = if number < before[part].durable { "synced" } else { "acknowledged" };
+                return finding(&format!("{what} data is lost: a read returns {stamp:?}"));
+            }
+            self.floors.borrow_mut()[index][part].confirm(number, verifier);
+        }
+        Ok(())
+    }
+
+    /// Restores the pages that are lost, as from a backup. All others have to be repaired once they are marked.
     pub async fn scrub(&self, client: &Client) -> Result<(), String> {
-        let (pages, gfid) = (*self.pages.borrow(), self.file.object.gfid);
-        while !self.file.cluster.manager.map().1.live_sets().all(|set| set.is_whole()) {
-            sleep(Duration::from_millis(600)).await;
-        }
-        for (index, page) in pages.iter().enumerate().filter(|(_, page)| page.damage.is_some_and(|it| it.may_be_lost)) {
-            self.read(client, index, &[page.version]).await?;
-            let written = self.file.write(client, offset_of(index), &content(page.version), true).await;
-            written.map_err(|errno| format!("lost page {index} cannot be overwritten: {errno}"))?;
-        }
-        let mut damaged = Vec::new();
+        let (cluster, gfid) = (self.file.cluster, self.file.object.gfid);
+        let mut marks = Vec::new();
         for _ in 0..100 {
-            damaged = Vec::from_iter(self.replicas().iter().map(|(_, _, it, _)| it.verify(&gfid, 0..u64::MAX)));
-            if damaged.len() == self.file.cluster.scenario.replicas && damaged.iter().all(|it| *it == Ok(Vec::new())) {
+            while crate::oracle::unhealed(cluster).is_some() {
+                sleep(POLL).await;
+            }
+            damage::observe(cluster);
+            for index in (0..PAGES).filter(|index| !self.page(*index).is_available()) {
+                self.read(client, index).await?;
+                self.write(client, index, PAGE_BYTES as usize, true).await?;
+            }
+            marks = self.page(0).replicas().map(|it| Some(self.checksums(it)?.verify(&gfid, 0..u64::MAX))).collect();
+            let is_intact = (0..PAGES).all(|index| self.page(index).is_intact_everywhere());
+            if is_intact && marks.iter().all(|it| *it == Some(Ok(Vec::new()))) {
                 return Ok(());
             }
-            sleep(Duration::from_millis(600)).await;
+            sleep(POLL).await;
         }
-        Err(format!("{gfid} had a good replica of each page, but is not repaired: {damaged:?}"))
+        let damaged = (0..PAGES).filter(|index| !self.page(*index).is_intact_everywhere());
+        let damaged = Vec::from_iter(damaged.map(|index| self.describe(index)));
+        Err(format!("a page with a good replica is not repaired: {damaged:?}; {gfid} has the marks {marks:?}"))
     }
 
-    /// Checks that the whole file is readable.
+    /// Checks that the whole file is readable. The oracle then stops watching it, because a restore discards data.
     pub async fn check(&self, client: &Client) -> Result<(), String> {
-        let pages = *self.pages.borrow();
-        for (index, page) in pages.iter().enumerate() {
-            self.read(client, index, &[page.version]).await?;
+        for index in 0..PAGES {
+            self.read(client, index).await?;
         }
+        self.last_known.replace(self.file.cluster.watched.remove(self.file.object.gfid));
         Ok(())
     }
 
     /// Checks the file of a restored volume, which has an earlier version of each page. A damaged page may have been
     /// the only one that the snapshot had.
     pub async fn check_restored(&self, client: &Client) -> Result<(), String> {
-        let (pages, gfid) = (*self.pages.borrow(), self.file.object.gfid);
-        for (index, page) in pages.iter().enumerate() {
-            match self.file.read(client, offset_of(index), PAGE_BYTES as u32).await.map(|(data, _)| data) {
-                Ok(data) if (0..=page.version).any(|version| data == content(version)) => {}
-                Err(Errno::EIO) if page.damage.is_some() => {}
+        for (offset, page) in self.last_known.take() {
+            match self.file.read(client, offset, PAGE_BYTES as u32).await.map(|(data, _)| data) {
+                Ok(data) if is_intact(&data, offset) => {}
+                Ok(data) if !page.was_good_since(Duration::ZERO) && page.may_be_unverified(Stamp::of(&data)) => {}
+                Err(Errno::EIO) if page.was_damaged() => {}
                 read => {
-                    return Err(format!(
-                        "restored page {index} of {gfid} is {:?}",
-                        read.map(|it| it.get(..2).map(<[u8]>::to_vec))
-                    ));
+                    let (gfid, read) = (self.file.object.gfid, read.map(|data| Stamp::of(&data)));
+                    return Err(format!("a restored page is damaged: {gfid} at {offset} gives {read:?}"));
                 }
             }
         }
         Ok(())
+    }
+
+    /// Runs the programs until `end`. Each pauses for up to a multiple of `pause_ms` between its operations.
+    pub async fn run(&self, [reader, writer]: [&Client; 2], end: Instant, pause_ms: usize) {
+        let cluster = self.file.cluster;
+        // Reads find damage, and so do partial writes. With few of them, it stays hidden until a crash or a heal.
+        let [reads, writes] = [[1, 2, 8], [1, 1, 4]].map(|factors| pause_ms * cluster.rng().pick(&factors));
+        let goes_on = async |most_ms| timeout_at(end, sleep(cluster.up_to(most_ms))).await.is_ok();
+        let damaging = async {
+            while goes_on(pause_ms).await {
+                self.damage();
+            }
+        };
+        let reading = async {
+            while goes_on(reads).await {
+                // A repair covers the neighbours too. Reads of all pages at once get ahead of it, also after an outage.
+                let pages = if cluster.is_one_in(3) { Vec::from_iter(0..PAGES) } else { vec![self.choose_page()] };
+                let results = join_all(pages.into_iter().map(|index| self.read(reader, index))).await;
+                results.into_iter().filter_map(Result::err).for_each(|finding| cluster.fail(finding));
+            }
+        };
+        let writing = async {
+            while goes_on(writes).await {
+                self.change(writer, reader).await.unwrap_or_else(|finding| cluster.fail(finding));
+            }
+        };
+        futures::join!(damaging, reading, writing);
     }
 }

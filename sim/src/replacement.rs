@@ -1,0 +1,49 @@
+//! The operator's `replace-brick`. It runs as with `--no-compare`, so it may give up the last good copy of a page.
+
+use super::cluster::{Cluster, Event};
+use super::disk::brick_path;
+use super::faults::PHASE_MS;
+use super::manager;
+use super::process::{node_id, node_index};
+use brickfs_common::cluster::command::{BrickAt, Command, NewBrick, ReplaceBrick};
+use brickfs_common::ids::SetId;
+use tokio::time::sleep;
+
+/// The attempts at one replacement. Most refusals last only until a fault begins or ends.
+const ATTEMPTS: usize = 20;
+
+/// Starts to replace a set's brick on node `from` by a new brick on node `to`. False if that is refused.
+pub fn start(cluster: &Cluster, set: SetId, from: usize, to: usize) -> bool {
+    let ((version, map), index) = (cluster.manager.map(), usize::from(set.0));
+    let Some(old) = map.sets[index].member_on(node_id(from)) else { return false };
+    // The map's version sets the ID and the path apart from those of the node's earlier bricks.
+    let (mut brick, path) = (manager::brick_id(to, index), brick_path(to, index).with_extension(version.to_string()));
+    brick.0[8..].copy_from_slice(&version.to_be_bytes());
+    let new = NewBrick { brick, node: node_id(to), path: path.display().to_string(), weight: 1 };
+    let old = BrickAt { volume: map.id, brick: old.brick, now_ms: 0 };
+    let command = Command::ReplaceBrick(ReplaceBrick { old, new });
+    if cluster.nodes[to].process().is_none() || !cluster.manager.accepts(&command) {
+        return false;
+    }
+    cluster.nodes[to].format_at(cluster, index, (brick, &path), cluster.clock.now());
+    cluster.count(Event::Replacement, 1);
+    manager::commit_now(cluster, command)
+}
+
+/// Starts the scenario's replacements at random moments.
+pub async fn operate(cluster: &Cluster) {
+    for _ in 0..cluster.scenario.replacements {
+        sleep(cluster.up_to(PHASE_MS / cluster.scenario.replacements)).await;
+        for _ in 0..ATTEMPTS {
+            let map = cluster.manager.map().1;
+            let set = cluster.rng().pick(&Vec::from_iter(map.live_sets()));
+            let from = node_index(set.members[cluster.below(set.members.len())].node);
+            let is_free = |node: &usize| *node == from || set.member_on(node_id(*node)).is_none();
+            let to = cluster.rng().pick(&Vec::from_iter((0..cluster.nodes.len()).filter(is_free)));
+            if start(cluster, set.id, from, to) {
+                break;
+            }
+            sleep(cluster.up_to(300)).await;
+        }
+    }
+}
