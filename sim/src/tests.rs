@@ -215,6 +215,16 @@ fn a_redo_that_trusts_an_interrupted_append_is_found() {
 }
 
 #[test]
+fn a_crash_that_makes_rot_valid_is_found() {
+    assert_found(Mistake::TrustsDataAfterCrash, 27, DAMAGE_IS_READ);
+}
+
+#[test]
+fn a_heal_that_overwrites_the_last_good_copy_is_found() {
+    assert_found(Mistake::HealOverwritesGoodCopy, 14, LAST_COPY_IS_DESTROYED);
+}
+
+#[test]
 fn an_fsync_that_syncs_nothing_is_found() {
     assert_found(Mistake::SkipsSync, 46, "synced data is lost");
 }

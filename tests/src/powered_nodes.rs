@@ -77,10 +77,15 @@ impl PoweredNodes {
 
     /// The power is back.
     pub fn start(&mut self, numbers: &[usize]) -> anyhow::Result<()> {
+        self.boot(numbers)?;
+        self.nodes.wait_healthy()
+    }
+
+    /// The same, but other nodes may stay down.
+    pub fn boot(&mut self, numbers: &[usize]) -> anyhow::Result<()> {
         numbers.iter().try_for_each(|number| self.disks[number - 1].mount_again())?;
         numbers.iter().try_for_each(|number| self.nodes.launch(*number))?;
-        numbers.iter().try_for_each(|number| self.nodes.wait_ready(*number))?;
-        self.nodes.wait_healthy()
+        numbers.iter().try_for_each(|number| self.nodes.wait_ready(*number))
     }
 }
 

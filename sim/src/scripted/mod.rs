@@ -7,6 +7,7 @@ mod comparisons;
 mod crashes;
 mod directories;
 mod disks;
+mod doubts;
 mod edited_bricks;
 mod failover;
 mod fencing;

@@ -7,20 +7,20 @@ use brickfs_replication::key::Key;
 use brickfs_replication::message::{Message, ToMember, ToPrimary};
 use std::sync::atomic::Ordering;
 
-const GOOD: [u8; 3 * 4096] = [7; 3 * 4096];
+pub const GOOD: [u8; 3 * 4096] = [7; 3 * 4096];
 
-fn checksummed(replicas: usize) -> Scenario {
+pub fn checksummed(replicas: usize) -> Scenario {
     Scenario { checkpoint_ticks: Some(1), ..volume(1, replicas) }
 }
 
-fn make_file(stage: &Stage) -> ObjectRef {
+pub fn make_file(stage: &Stage) -> ObjectRef {
     let file = stage.create((ROOT, "f"));
     stage.run(write_sync(file, 0, &GOOD));
     stage.sleep(6_000);
     file
 }
 
-fn corrupt(stage: &Stage, node: usize, file: ObjectRef, offset: u64, how: Corruption) {
+pub fn corrupt(stage: &Stage, node: usize, file: ObjectRef, offset: u64, how: Corruption) {
     stage.cluster.nodes[node].disks.lock().corrupt(file.home, file.gfid, offset, how);
 }
 

@@ -29,3 +29,4 @@ mod syncs;
 mod two_nodes;
 mod unequal_disks;
 mod unlogged_removals;
+mod unverified;

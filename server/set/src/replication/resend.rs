@@ -8,7 +8,7 @@ use brickfs_common::replicate::position::Position;
 use brickfs_records::effect::{Effect, Step};
 use brickfs_replication::message::Ordered;
 use brickfs_store::BrickStore;
-use brickfs_store::checksums::{Checksums, DamagedPiece, Inspected, PIECE_BYTES, Verdict};
+use brickfs_store::checksums::{Checksums, DamagedPiece, Inspected, PIECE_BYTES, Verdict, pieces_of};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -49,8 +49,8 @@ fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno
     let length = (range.end - range.start) as usize;
     let (mut data, damaged, mtime) = match store.open_file(&gfid) {
         Ok(file) => {
-            let data = store.checksums().read_unverified(&gfid, range.start, length)?;
-            (data.to_vec(), damage_in(store.checksums(), &gfid, range)?, Some(file.mtime()?))
+            let damaged = damage_in(store.checksums(), &gfid, range.clone())?;
+            (read_written(store.checksums(), &gfid, range, &damaged)?, damaged, Some(file.mtime()?))
         }
         Err(Errno::ESTALE | Errno::ENOENT) => (Vec::new(), Vec::new(), payload.mtime),
         Err(error) => return Err(error),
@@ -58,6 +58,30 @@ fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno
     // A later effect has truncated or removed the file, so the missing bytes do not matter.
     data.resize(length, 0);
     encode_with_damage(&payload.effect, mtime, &damaged, Some(&data.into()))
+}
+
+/// Reads a range, with zeros for the `damaged` pieces that are bad sectors.
+fn read_written(
+    checksums: &Checksums,
+    gfid: &Gfid,
+    range: Range<u64>,
+    damaged: &[DamagedPiece],
+) -> Result<Vec<u8>, Errno> {
+    let read = |range: Range<u64>| checksums.read_unverified(gfid, range.start, (range.end - range.start) as usize);
+    match read(range.clone()) {
+        Err(Errno::EIO) if checksums.is_disk_readable() => {}
+        whole => return whole.map(Vec::from),
+    }
+    let mut data = Vec::new();
+    for offset in pieces_of(&range).map(|piece| piece * PIECE_BYTES) {
+        let part = offset.max(range.start)..range.end.min(offset + PIECE_BYTES);
+        match read(part.clone()) {
+            Err(Errno::EIO) if damaged.iter().any(|(bad, _)| *bad == offset) => {}
+            bytes => data.extend_from_slice(&bytes?),
+        }
+        data.resize((part.end - range.start) as usize, 0);
+    }
+    Ok(data)
 }
 
 /// The pieces in which the `written` bytes may be damaged. They are good if they went into a piece that was damaged before.

@@ -210,7 +210,7 @@ impl Checksums {
             && !std::mem::replace(&mut ledger.header.state.doubts.is_on, true)
         {
             ledger.recent.note_gap();
-            ledger.header.state.doubts.has_gap = true;
+            (ledger.header.state.doubts.has_gap, ledger.header.state.is_extended) = (true, true);
         }
     }
 

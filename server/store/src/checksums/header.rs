@@ -68,11 +68,14 @@ impl State {
     /// With `is_wide`, the intents are stored without their regions, which takes less space.
     fn encode(&self, dir: &Directory, is_wide: bool) -> Result<Vec<u8>, Errno> {
         let wide = || State { wide_intents: self.intents.to_wide(), ..self.clone() };
-        let rest = (&self.doubts, self.patches.details());
+        let extended = |state: &State, intents: Option<&Intents>| match self.doubts.is_on {
+            true => dir.encode(EXTENDED_PLACE, &(state, intents, self.progress, &self.doubts, self.patches.details())),
+            false => dir.encode(EXTENDED_PLACE, &(state, intents, self.progress)),
+        };
         let mut bytes = match self.is_extended {
             false => dir.encode(PLACE, &wide()),
-            true if is_wide => dir.encode(EXTENDED_PLACE, &(wide(), None::<Intents>, self.progress, rest)),
-            true => dir.encode(EXTENDED_PLACE, &(self, Some(&self.intents), self.progress, rest)),
+            true if is_wide => extended(&wide(), None),
+            true => extended(self, Some(&self.intents)),
         }?;
         // With a constant size, a sync does not wait for the file system's journal.
         bytes.resize(bytes.len().next_multiple_of(4096), 0);

@@ -295,7 +295,7 @@ impl Checksums {
     }
 
     /// Whether the disk reads anything at all. Otherwise its errors say nothing about single blocks.
-    pub(crate) fn is_disk_readable(&self) -> bool {
+    pub fn is_disk_readable(&self) -> bool {
         let open = |flags| fs::open_beneath(&self.0.dot, "format", flags).map_err(crate::posix::errno);
         match open(OFlags::DIRECT).and_then(|file| objects::read_direct(&file, &only(0))) {
             Err(Errno::EINVAL) => open(OFlags::RDONLY).and_then(|file| objects::read(&file, &only(0))).is_ok(),

@@ -156,7 +156,7 @@ fn a_heal_passes_any_number_of_bad_sectors_but_not_a_failed_disk() {
         let read = [piece, piece + 1].map(|piece| new.read(FILE, piece * 4096, 1));
         assert_eq!(read, [Err(DAMAGED), Ok(vec![2])], "piece {piece}");
     }
-    source.disks.lock().fail(0, Some(Failure::Reads));
+    source.disks.lock().fail(0, Some(Failure::AllReads));
     assert_eq!(new.heal_from(&mut source), Err(Errno::EIO));
 }
 

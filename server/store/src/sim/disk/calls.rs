@@ -257,6 +257,9 @@ impl Descriptor {
     pub fn pread(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
         let mut disks = self.disks.lock();
         let inode = &disks.inodes[self.inode];
+        if disks.devices[&inode.device].failure == Some(Failure::AllReads) {
+            return Err(Errno::IO);
+        }
         if disks.devices[&inode.device].failure == Some(Failure::Reads) {
             let readable = buffer.len().min(PAGE_BYTES.saturating_sub(offset) as usize);
             return if readable == 0 {

@@ -63,6 +63,8 @@ pub enum Failure {
     ChangesAfter(usize),
     /// Reads beyond the first page of a file. Headers and small records stay readable.
     Reads,
+    /// Those too.
+    AllReads,
 }
 
 /// One file system. Its bricks share the journal, the space and the power.

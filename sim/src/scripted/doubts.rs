@@ -1,0 +1,60 @@
+//! Damage that nobody has found yet when the power fails.
+
+use super::repairs::{GOOD, checksummed, corrupt, make_file};
+use super::support::*;
+use crate::disk::content::Corruption::{BadSector, FlippedByte};
+use brickfs_replication::message::{Message, ToMember};
+
+/// A block rots on one node, its neighbour is written, and these nodes lose power.
+fn rot_before_outage(stage: &Stage, file: ObjectRef, rotten: usize, nodes: std::ops::Range<usize>) {
+    corrupt(stage, rotten, file, 5, FlippedByte);
+    stage.run(write_sync(file, 4096, &GOOD[..9]));
+    nodes.for_each(|node| _ = stage.lose_power(node, Kept::Nothing));
+}
+
+#[test]
+fn a_common_outage_repairs_rot_instead_of_spreading_it() {
+    for (replicas, rotten) in [(2, 0), (2, 1), (3, 0), (3, 1), (3, 2)] {
+        play(checksummed(replicas), |stage| {
+            let file = make_file(stage);
+            rot_before_outage(stage, file, rotten, 0..replicas);
+            (0..replicas).for_each(|node| stage.boot(node));
+            assert!(stage.read(file) == GOOD, "node {rotten} of {replicas}");
+            stage.until(|| (0..replicas).all(|node| stage.stored_data(node, 0, file) == GOOD));
+        });
+    }
+}
+
+#[test]
+fn a_lone_replica_serves_its_synced_writes_but_keeps_a_piece_in_doubt_for_the_absent_one() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        stage.kill(1);
+        stage.run(write_sync(file, 8192, b"new"));
+        rot_before_outage(stage, file, 0, 0..1);
+        stage.restart(0);
+        stage.run(read(file, 4096, 8192));
+        let reading = start_waiting(stage, read(file, 0, 9));
+        stage.sleep(5_000);
+        assert!(reading.waits());
+        stage.boot(1);
+        assert_eq!(stage.errno(&reading), None);
+        assert!(stage.read(file) == [&GOOD[..8192], b"new", &GOOD[8195..]].concat());
+    });
+}
+
+#[test]
+fn a_bad_sector_below_a_write_that_has_to_be_resent_does_not_stop_the_set() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        let effects = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Apply { .. }))));
+        // The last write before a crash is not resent.
+        _ = [0, 8192].map(|offset| start_waiting(stage, write(file, offset, &[9; 4096])).abandon());
+        stage.kill(0);
+        corrupt(stage, 0, file, 5, BadSector);
+        stage.boot(0);
+        stage.discard(effects);
+        stage.run(write_sync(file, 0, &GOOD));
+        stage.until(|| stage.in_sync(0).len() == 2);
+    });
+}
