@@ -1,11 +1,13 @@
 //! Makes the bricks of a shard follow the option `checksums`, and drives the upkeep and the jobs of their ledgers.
 
+use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::SetId;
 use brickfs_common::snapshot::split_name;
-use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_common::versions::{CLUSTER_VERSION_0_4, CLUSTER_VERSION_0_5};
 use brickfs_common::volume_spec::has_checksums;
 use brickfs_jobs::{Host, Job, JobKind, Step, Task};
 use brickfs_set::replication::shard::Shard;
+use brickfs_store::BrickStore;
 use brickfs_store::checksums::{Checkpoint, Checksums};
 use brickfs_volume::Volume;
 use futures::future::BoxFuture;
@@ -45,6 +47,19 @@ pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
         if checksums.has_work() && !jobs.is_running(JobKind::Checksums) {
             let (job, mut task) = (jobs.start(JobKind::Checksums), Backlog { volume: volume.clone(), set, checksums });
             Shard::spawn(volume, async move { _ = job.run(&task.clone(), &mut task).await });
+        }
+    }
+}
+
+/// Creates the ledger of a replica before its heal, whose data would otherwise have no checksums at first.
+pub(crate) fn prepare_for_heal(store: &mut dyn BrickStore, map: &VolumeMap, cluster_version: u32) {
+    if cluster_version >= CLUSTER_VERSION_0_5 && has_checksums(&map.options) {
+        store.finish_upgrade();
+        store.note_cluster_8();
+        store.note_cluster_9();
+        if store.refuses_older_releases() {
+            // The next tick tries again, and reports a failure.
+            store.checksums().turn_on().ok();
         }
     }
 }

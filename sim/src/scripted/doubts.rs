@@ -58,3 +58,16 @@ fn a_bad_sector_below_a_write_that_has_to_be_resent_does_not_stop_the_set() {
         stage.until(|| stage.in_sync(0).len() == 2);
     });
 }
+
+#[test]
+fn a_new_brick_has_checksums_of_its_data_as_soon_as_it_is_in_sync() {
+    play(Scenario { nodes: 3, checkpoint_ticks: Some(15), ..checksummed(2) }, |stage| {
+        let file = make_file(stage);
+        stage.replace_brick(0, 1, 2);
+        stage.until(|| stage.in_sync(0).contains(&2));
+        stage.lose_power(2, Kept::Nothing);
+        corrupt(stage, 2, file, 5, FlippedByte);
+        stage.boot(2);
+        stage.until(|| stage.stored_data(2, 0, file) == GOOD);
+    });
+}

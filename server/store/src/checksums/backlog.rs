@@ -8,6 +8,7 @@ use super::directory::is_transient;
 use super::doubts::provisional;
 use super::ledger::{Ledger, Verdict};
 use super::pieces::{PIECE_BYTES, POISON, Sum, ZEROS, bytes_of, length_in, only, sums_of};
+use super::recent::Item;
 use super::rows::{DIRTY_BYTES, Rows};
 use super::table::TableId;
 use super::walk::{Position, STEP_FILES, Walk};
@@ -371,13 +372,19 @@ fn hash(checksums: &Checksums, gfid: &Gfid, from: u64, worked: &mut Worked) -> R
         data.truncate(length_in(&step, size) as usize);
         let mut sums = sums_of(&data);
         sums.resize((step.end - step.start) as usize, ZEROS);
-        store_found(ledger, gfid, step.clone(), sums).map(|()| Some(step.end))
+        store_found(ledger, (gfid, size), step.clone(), sums).map(|()| Some(step.end))
     })?;
     Ok(next.flatten())
 }
 
 /// Stores the checksums that were found in pieces without one. A bad piece keeps its newest candidate instead.
-fn store_found(ledger: &mut Ledger, gfid: &Gfid, pieces: Range<u64>, mut sums: Vec<Sum>) -> Result<(), Errno> {
+fn store_found(
+    ledger: &mut Ledger,
+    (gfid, size): (&Gfid, u64),
+    pieces: Range<u64>,
+    mut sums: Vec<Sum>,
+) -> Result<(), Errno> {
+    ledger.activate()?;
     let mut doubted = Vec::new();
     for (piece, sum) in pieces.clone().zip(&mut sums) {
         let candidate = match ledger.assess(gfid, piece, *sum)? {
@@ -386,13 +393,14 @@ fn store_found(ledger: &mut Ledger, gfid: &Gfid, pieces: Range<u64>, mut sums: V
             Verdict::Unconfirmed => ledger.candidates_of(gfid, piece)?.pop(),
             Verdict::Damaged => {
                 ledger.header.state.marks.insert(gfid, only(piece));
-                let is_marked = ledger.header.state.marks.count(gfid, only(piece)) > 0;
-                ledger.candidates_of(gfid, piece)?.pop().map(|newest| if is_marked { newest } else { POISON })
+                ledger.candidates_of(gfid, piece)?.pop().map(|newest| ledger.candidate_if_marked(gfid, piece, newest))
             }
         };
         *sum = candidate.unwrap_or(POISON);
         doubted.extend(candidate.map(|_| only(piece)));
     }
+    // Another crash before the checkpoint must not lose them again.
+    ledger.log(&(gfid.0, vec![Item::Size(size), Item::Sums(pieces.start, sums[..].into())]))?;
     ledger.candidates.forget(gfid, pieces.clone());
     ledger.rows.update(gfid, |row| {
         ledger.sums.set(gfid, row, pieces.start, &sums);

@@ -24,6 +24,8 @@ use std::sync::Arc;
 
 /// The candidate of a piece that was changed while it was unconfirmed. Like `POISON`, it cancels the earlier ones.
 pub const CHANGED: Sum = [3, 0, 0, 0];
+/// The same for a damaged piece on a replica that has no room for its mark.
+pub const UNMARKED: Sum = [4, 0, 0, 0];
 
 /// The candidate that makes data with this checksum `Verdict::Provisional`.
 pub fn provisional(sum: Sum) -> Sum {
@@ -55,8 +57,8 @@ pub struct Epochs {
     pub doubts: Option<u64>,
 }
 
-fn cancels_earlier(sum: &Sum) -> bool {
-    [UNKNOWN, POISON, CHANGED].contains(sum)
+pub fn cancels_earlier(sum: &Sum) -> bool {
+    [UNKNOWN, POISON, CHANGED, UNMARKED].contains(sum)
 }
 
 impl Ledger {
@@ -115,7 +117,7 @@ impl Ledger {
             #[cfg(any(test, feature = "simulated"))]
             _ if crate::sim::mistakes::Mistake::TrustsDataAfterCrash.is_planted() => Verdict::Unknown,
             None | Some(&UNKNOWN) => Verdict::Unknown,
-            Some(&POISON) => Verdict::Damaged,
+            _ if candidates == [UNMARKED] && self.header.state.doubts.has_replicas => Verdict::Damaged,
             Some(_) => Verdict::Unconfirmed,
         })
     }
@@ -152,6 +154,15 @@ impl Ledger {
             Verdict::Unknown => UNKNOWN,
             Verdict::Damaged | Verdict::Unconfirmed => self.right_sum(gfid, piece)?.unwrap_or(POISON),
         })
+    }
+
+    /// What to store for a damaged piece in doubt. Only its mark, or else `UNMARKED`, tells it from an unconfirmed one.
+    pub fn candidate_if_marked(&self, gfid: &Gfid, piece: u64, candidate: Sum) -> Sum {
+        match self.header.state.marks.count(gfid, only(piece)) {
+            0 => UNMARKED,
+            _ if candidate == UNMARKED => POISON,
+            _ => candidate,
+        }
     }
 
     /// Stores a checksum, or the only candidate of a piece that stays in doubt.

@@ -331,15 +331,17 @@ fn prepare_edge(
     if matches!(verdict, Verdict::Damaged | Verdict::Unconfirmed) {
         patches::note(ledger, (gfid, piece), edit.changed(size), before, after)?;
     }
+    let is_served = verdict.is_served();
+    let is_in_doubt = !is_served && !ledger.candidates_of(gfid, piece)?.is_empty();
     let sum = match verdict {
         Verdict::Good => after,
         Verdict::Provisional => provisional(after),
         Verdict::Unconfirmed => CHANGED,
+        Verdict::Damaged if is_in_doubt => ledger.candidate_if_marked(gfid, piece, POISON),
         Verdict::Damaged => POISON,
         Verdict::Unknown => UNKNOWN,
     };
-    let is_served = verdict.is_served();
-    Ok(Edge { piece, sum, is_served, is_in_doubt: !is_served && !ledger.candidates_of(gfid, piece)?.is_empty() })
+    Ok(Edge { piece, sum, is_served, is_in_doubt })
 }
 
 fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepared: &Prepared) -> Result<(), Errno> {

@@ -1,7 +1,7 @@
 //! What heals and repairs need in order to exchange pieces that are damaged or in doubt.
 
 use super::bad_blocks::note_unreadable;
-use super::doubts::{CHANGED, provisional};
+use super::doubts::{CHANGED, UNMARKED, cancels_earlier, provisional};
 use super::ledger::{Ledger, Verdict, hash_piece};
 use super::pieces::{ALL, PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, bytes_of, only, pieces_of, sum_of};
 use super::{Checksums, DamagedPiece, Patch, objects};
@@ -165,7 +165,7 @@ fn inspect(ledger: &mut Ledger, gfid: &Gfid, file: &File, piece: u64) -> Result<
         None => note_unreadable(ledger, gfid, piece).map(|()| Verdict::Damaged)?,
     };
     let (data, newest) = (data.unwrap_or_default(), ledger.candidates_of(gfid, piece)?.pop());
-    let is_unchanged = verdict != Verdict::Provisional && newest.is_some_and(|it| ![POISON, CHANGED].contains(&it));
+    let is_unchanged = verdict != Verdict::Provisional && newest.is_some_and(|it| !cancels_earlier(&it));
     Ok(Inspected {
         sum: if verdict == Verdict::Provisional { Some(sum_of(&data)) } else { ledger.right_sum(gfid, piece)? },
         unchanged_since: ledger.epochs.doubts.filter(|_| is_unchanged),
@@ -190,7 +190,7 @@ fn announce(ledger: &mut Ledger, gfid: &Gfid, piece: u64, received: &Received) -
             // Without a mark, the copy would confirm its own source after a crash. The background work returns to a piece
             // in doubt, and marks it once there is room.
             match ledger.header.state.marks.count(gfid, only(piece)) == 0 && ledger.header.state.doubts.is_on {
-                true => ([POISON; 2], true),
+                true => ([UNMARKED; 2], true),
                 false => ([POISON, sum.unwrap_or(POISON)], *is_in_doubt),
             }
         }

@@ -90,7 +90,7 @@ impl Checksums {
     }
 
     /// Creates the ledger, if there is none.
-    pub(super) fn turn_on(&self) -> Result<(), Errno> {
+    pub fn turn_on(&self) -> Result<(), Errno> {
         if self.is_on() {
             return Ok(());
         }

@@ -105,6 +105,9 @@ pub struct Page {
     /// The nodes that have ever had a damaged copy.
     damaged_nodes: BTreeSet<usize>,
     was_unreadable: bool,
+    /// The last write of the whole page of which all good copies have been lost. A later partial write can make an outdated
+    /// copy right by chance, but no checksum can prove that.
+    lost_body: usize,
     /// Since when some replica has had a good copy without interruption.
     good_since: Option<Duration>,
     /// The same for a copy that the primary can find and recognise.
@@ -147,6 +150,9 @@ impl Page {
         self.was_unreadable |= self.copies.iter().any(|it| it.condition == Condition::Unreadable);
         // No set has the file for a moment while it moves.
         if !self.copies.is_empty() {
+            if !self.has_good_copy() {
+                self.lost_body = self.copies.iter().map(|it| it.stamp.body).fold(self.lost_body, usize::max);
+            }
             self.good_since = self.has_good_copy().then(|| self.good_since.unwrap_or(now));
             self.available_since = self.is_available().then(|| self.available_since.unwrap_or(now));
         }
@@ -162,7 +168,7 @@ impl Page {
 
     fn is_good(&self, copy: &PageCopy) -> bool {
         let awaits_write = copy.replica.is_in_sync && (self.acknowledged..self.begun).contains(&copy.stamp.head);
-        copy.is_intact() && (awaits_write || self.is_newest(copy))
+        copy.is_intact() && copy.stamp.body > self.lost_body && (awaits_write || self.is_newest(copy))
     }
 
     fn is_in_doubt(&self, copy: &PageCopy) -> bool {
@@ -192,7 +198,7 @@ impl Page {
                 || copies.clone().filter(confirms).count() > 1
                 || copies.all(|it| it.replica.is_present && it.is_intact())
         };
-        self.replicas().all(|it| is_served_by(it.set))
+        (self.has_good_copy() || !self.was_damaged()) && self.replicas().all(|it| is_served_by(it.set))
     }
 
     pub fn replicas(&self) -> impl Iterator<Item = Replica> {
@@ -210,7 +216,7 @@ impl Page {
     /// Whether the step from `before` has ruined a good copy, and left no other. Going back to an intact older version is
     /// not judged here, but by the readers.
     pub(super) fn has_lost_last_copy(&self, before: &Page) -> bool {
-        let was_good = |it: &&PageCopy| it.is_intact() && before.is_newest(it) && !before.is_in_doubt(it);
+        let was_good = |it: &&PageCopy| before.is_good(it) && before.is_newest(it) && !before.is_in_doubt(it);
         let is_kept =
             |old: &PageCopy| self.copies.iter().any(|it| it.replica.brick == old.replica.brick && it.is_intact());
         !self.copies.is_empty() && !self.has_good_copy() && !before.copies.iter().filter(was_good).all(is_kept)

@@ -182,3 +182,24 @@ fn an_append_whose_record_is_lost_needs_no_other_replica() {
     brick.lose_power(|_| 0);
     assert_eq!(brick.read(FILE, size, 99), Ok(b"synced, more".to_vec()));
 }
+
+#[test]
+fn a_damaged_piece_that_was_overwritten_stays_readable_if_the_record_of_that_is_lost() {
+    let mut brick = Brick::with_file(0);
+    brick.rot(100);
+    brick.write(FILE, 0, b"a part").unwrap();
+    brick.sync();
+    brick.write(FILE, 0, &[2; 4096]).unwrap();
+    brick.lose_power(|_| 0);
+    assert_eq!(brick.read(FILE, 100, 1), Ok(vec![2]));
+}
+
+#[test]
+fn checksums_that_were_computed_from_the_disk_survive_a_crash_before_the_checkpoint() {
+    let mut brick = replica(0);
+    brick.checksums().turn_off();
+    brick.checksums().keep_up(super::UNLIMITED, Checkpoint::IfLarge, brick.store.flusher());
+    brick.rot(100);
+    brick.restart();
+    assert_eq!(brick.read(FILE, 100, 1), Err(DAMAGED));
+}
