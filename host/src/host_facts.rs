@@ -17,6 +17,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// Listed among the mount options of a directory on btrfs that is not the root of a subvolume.
 pub const NO_SUBVOLUME: &str = "x-brickfs.no-subvolume";
 const SUBVOLUME_INODE: u64 = 256;
+/// Listed among the mount options of a directory on an XFS whose dates end in 2038.
+pub const NO_BIGTIME: &str = "x-brickfs.no-bigtime";
 
 /// Directories whose inspection has timed out and is still blocked. They get no further threads.
 static BLOCKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -102,6 +104,9 @@ fn inspect(path: &Path) -> io::Result<DirectoryFacts> {
     let mut mount = find_mount(&String::from_utf8_lossy(&table), &path).unwrap_or_default();
     if mount.fs_type == "btrfs" && rustix::fs::stat(&path)?.st_ino != SUBVOLUME_INODE {
         mount.options.push(NO_SUBVOLUME.to_owned());
+    }
+    if fs::File::open(&path).is_ok_and(|dir| crate::file_system::lacks_bigtime(&dir)) {
+        mount.options.push(NO_BIGTIME.to_owned());
     }
     Ok(DirectoryFacts {
         is_brick: path.join(".brickfs/format").try_exists()?,
