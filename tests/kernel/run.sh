@@ -11,8 +11,8 @@
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C
 
-tools=(bash busybox dd flock mkfs.xfs xfs_io)
-modules=(virtio_pci virtio_blk crc32c_generic fuse xfs)
+tools=(bash busybox dd flock mkfs.ext4 mkfs.xfs xfs_io)
+modules=(virtio_pci virtio_blk crc32c_generic ext4 fuse xfs)
 guest_timeout_s=1800
 
 fail() {

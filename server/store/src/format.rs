@@ -253,7 +253,7 @@ pub fn seal(brick_dir: &Path, made: Timestamp) -> anyhow::Result<()> {
     let omit = rustix::fs::Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_OMIT as _ };
     let times = rustix::fs::Timestamps { last_access: omit, last_modification: mtime };
     fs::futimens(&dir, &times)?;
-    fs::syncfs(&dir).context("cannot flush the new brick")?;
+    fs::flush_file_system(&dir).context("cannot flush the new brick")?;
     Ok(())
 }
 

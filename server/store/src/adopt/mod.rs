@@ -119,7 +119,7 @@ impl Adoption {
     pub fn convert(self, identity: &BrickIdentity, progress: &Progress) -> anyhow::Result<()> {
         progress.with(|report| report.phase = AdoptionPhase::Converting);
         let (root, dot) = (Object::root(&self.root)?, self.path.join(DOT_DIR));
-        let flush = || fs::syncfs(&self.root).context("cannot flush the file system");
+        let flush = || fs::flush_file_system(&self.root).context("cannot flush the file system");
         root.set_xattr(MARK_XATTR, &serde_json::to_vec(&self.mark)?).context("cannot mark the directory")?;
         if let Err(error) = self.renew_dot_dir(&root, &dot) {
             if !self.is_resumed {

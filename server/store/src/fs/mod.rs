@@ -3,8 +3,9 @@
 //! `linux` passes them to the kernel. Test builds have a second implementation, `sim::disk`, which serves the paths below
 //! `/simulated` and the files that were opened there. Code that uses `std::fs` or `rustix::fs` on a brick is not simulated.
 //!
-//! The calls have the names and the meanings of their manual pages. `whole_files` builds some helpers on them.
+//! The calls have the names and the meanings of their manual pages. `whole_files` and `durable` build helpers on them.
 
+mod durable;
 mod linux;
 mod mount_identity;
 mod whole_files;
@@ -12,6 +13,7 @@ mod xattr_at;
 
 #[cfg(any(test, feature = "simulated"))]
 use crate::sim::disk;
+pub use durable::flush_file_system;
 use rustix::fs::{
     AtFlags, FallocateFlags, FileType, FsWord, Gid, Mode, OFlags, RenameFlags, SeekFrom, StatVfs, Timespec, Timestamps,
     Uid,
@@ -175,6 +177,7 @@ file_calls! {
 
     fn fsync(file) -> Result<()>;
     fn fdatasync(file) -> Result<()>;
+    /// Can leave data in the disk's cache: use `flush_file_system`.
     fn syncfs(file) -> Result<()>;
     fn start_writeback(file) -> ();
     fn finish_writeback(file) -> Result<()>;

@@ -32,14 +32,6 @@ impl File {
         Ok(fs::flock(self)?)
     }
 
-    pub fn sync_all(&self) -> Result<()> {
-        Ok(retry_on_intr(|| fs::fsync(self))?)
-    }
-
-    pub fn sync_data(&self) -> Result<()> {
-        Ok(retry_on_intr(|| fs::fdatasync(self))?)
-    }
-
     pub fn write_all_at(&self, mut data: &[u8], mut offset: u64) -> Result<()> {
         while !data.is_empty() {
             match retry_on_intr(|| fs::pwrite(self, data, offset))? {

@@ -137,5 +137,5 @@ pub fn adopt(path: &Path, identity: &BrickIdentity, checksums: Unsaved) -> anyho
 pub fn seal(path: &Path) -> anyhow::Result<()> {
     skip_recovery(path)?;
     format::note_cluster_7(path)?;
-    Ok(fs::syncfs(&File::open(path)?)?)
+    Ok(fs::flush_file_system(&File::open(path)?)?)
 }

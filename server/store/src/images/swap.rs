@@ -31,7 +31,7 @@ fn copy_times(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 fn flush(dir: &Path) -> io::Result<()> {
-    Ok(fs::syncfs(&File::open(dir)?)?)
+    fs::flush_file_system(&File::open(dir)?)
 }
 
 /// Marks a sealed copy as ready for the swap.

@@ -85,7 +85,7 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 /// Writes the log again and drops the cached file data. Otherwise a heal would compare pages that the disk does not have.
 fn match_cache_to_disk(dot: &Path) -> io::Result<()> {
     // Only clean pages can be dropped. An error here belongs to the loss that is being recovered.
-    fs::syncfs(&File::open(dot)?).ok();
+    fs::flush_file_system(&File::open(dot)?).ok();
     for dir in ["handles", "orphans"] {
         each_file(&dot.join(dir), &|path| {
             let file = File::open(path)?;

@@ -10,6 +10,7 @@
 //! |---|---|---|
 //! | XFS, journaled ext4 | an fsync of the log after a change of its times, which commits the journal up to now | see `journal_covers_files` |
 //! | ext4 with `fast_commit` | the same, and an fsync of the root, because a fast commit omits the inodes of directories | the same |
+//! | ext4 with an external journal | the same, and a flush of the data disk (`idle_file`) | the same |
 //! | btrfs | a transaction commit, and an fsync of the log | yes, because its extents may be recorded later |
 //! | others | a flush of the file system | if the file system is unknown |
 //!
@@ -19,7 +20,7 @@
 //! | It forgets the error when it evicts a closed file's inode. | The sync of a file that was closed since the last flush is a flush. |
 //! | Before 5.8, `syncfs` reports no write-back errors. | Each open file is checked after a flush, and before it is closed. |
 //! | Before 5.17, `syncfs` reports no journal errors. | A flush ends with a journal commit through fsync. |
-//! | On ext4 without a journal, `syncfs` writes metadata after it has flushed the device's cache. | The same. |
+//! | Except on btrfs, `syncfs` can leave data in the device's cache (`fs::durable`). | The same. |
 //! | On an unknown file system, `syncfs` may do nothing, as on a suspended ZFS pool. | The same, and a sync also calls fsync for its objects. |
 
 use super::disk_error::{DiskError, lock};
@@ -28,6 +29,7 @@ use super::{PosixStore, errno, open_dir};
 use crate::BrickStore as _;
 use crate::checksums::Checksums;
 use crate::files::{Flush, SYNC_OBJECTS_MAX};
+use crate::format::DOT_DIR;
 use crate::fs::{self, File};
 use crate::images::btrfs;
 #[cfg(feature = "simulated")]
@@ -35,10 +37,11 @@ use crate::sim::mistakes::Mistake;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_host::file_system::{ext4_file, has_journal};
 use brickfs_host::host_facts::is_older;
 use brickfs_host::mount_table;
 use lru::LruCache;
-use rustix::fs::{Timespec, Timestamps};
+use rustix::fs::{OFlags, Timespec, Timestamps};
 use std::num::NonZeroUsize;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
@@ -54,7 +57,7 @@ pub(super) struct Syncing {
     commit_covers_files: bool,
     trusts_syncfs: bool,
     syncfs_misses_data_errors: bool,
-    syncfs_misses_journal_errors: bool,
+    flush_needs_commit: bool,
     /// Recently closed files, each with the number of the first flush that covers its writes.
     closed: LruCache<Gfid, u64>,
     /// That number for all other files.
@@ -69,6 +72,8 @@ struct SyncCalls {
     is_btrfs: bool,
     /// Where a journaled ext4 counts its fast commits. No mount option shows that it makes any.
     fast_commit_counts: Option<PathBuf>,
+    /// With an external ext4 journal, a file that nobody writes. Only the sync of such a file is sure to flush the data disk.
+    idle_file: Option<File>,
     flushes: SharedRuns,
     commits: SharedRuns,
     log_turn: Mutex<()>,
@@ -105,7 +110,11 @@ impl SyncCalls {
 
     fn on_log(&self, call: impl FnOnce() -> Result<(), Errno>) -> Result<(), Errno> {
         let _turn = lock(&self.log_turn);
-        self.error.record(call())
+        self.error.record(call().and_then(|()| self.flush_data_disk()))
+    }
+
+    fn flush_data_disk(&self) -> Result<(), Errno> {
+        Ok(self.idle_file.as_ref().map_or(Ok(()), File::sync_data)?)
     }
 
     /// Hands the files' data to the device, without flushing its cache.
@@ -158,12 +167,14 @@ impl Syncing {
             _ => (false, false),
         };
         let is_ext4 = fs_type == libc::EXT4_SUPER_MAGIC;
+        let open_format = || fs::open_beneath(root, format!("{DOT_DIR}/format"), OFlags::RDONLY).map_err(errno);
         let calls = SyncCalls {
             root: open_dir(root, b".")?,
             error,
             is_btrfs: fs_type == libc::BTRFS_SUPER_MAGIC,
             fast_commit_counts: (is_ext4 && keeps_order)
                 .then(|| ext4_file("/proc", device, "fc_info").unwrap_or_default()),
+            idle_file: root.may_have_external_journal().then(open_format).transpose()?,
             flushes: SharedRuns::default(),
             commits: SharedRuns::default(),
             log_turn: Mutex::new(()),
@@ -177,9 +188,7 @@ impl Syncing {
             commit_covers_files: keeps_order && (root.as_linux().is_err() || covers_files()),
             trusts_syncfs,
             syncfs_misses_data_errors: is_older(&fs::kernel_release(root), (5, 8)),
-            syncfs_misses_journal_errors: !trusts_syncfs
-                || (is_ext4 && !keeps_order)
-                || is_older(&fs::kernel_release(root), (5, 17)),
+            flush_needs_commit: !calls.is_btrfs || is_older(&fs::kernel_release(root), (5, 17)),
             closed: LruCache::sparse(CLOSED_MAX),
             others_covered_by: 0,
             calls: Arc::new(calls),
@@ -242,18 +251,6 @@ impl Syncing {
     }
 }
 
-/// A file below `/sys` or `/proc` that describes the ext4 on a device.
-fn ext4_file(top: &str, device: u64, name: &str) -> Option<PathBuf> {
-    let link = format!("/sys/dev/block/{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    Some(Path::new(top).join("fs/ext4").join(std::fs::read_link(link).ok()?.file_name()?).join(name))
-}
-
-/// Whether the ext4 on a device has one, as sysfs says.
-fn has_journal(device: u64) -> Option<bool> {
-    let task = std::fs::read_to_string(ext4_file("/sys", device, "journal_task")?).ok()?;
-    Some(task.trim() != "<none>")
-}
-
 /// Whether the mount options let a journal commit cover a file that has been written back. `lazytime` keeps the file's times
 /// out of the journal, and a real-time device of XFS has a cache of its own.
 fn journal_covers_files(table: &[u8], device: u64) -> bool {
@@ -264,9 +261,9 @@ fn journal_covers_files(table: &[u8], device: u64) -> bool {
 
 /// Work that flushes the brick's file system.
 pub fn flusher(store: &PosixStore) -> Flush {
-    let Syncing { calls, syncfs_misses_data_errors, syncfs_misses_journal_errors, .. } = &store.syncing;
+    let Syncing { calls, syncfs_misses_data_errors, flush_needs_commit, .. } = &store.syncing;
     let files = if *syncfs_misses_data_errors { store.files.all() } else { Vec::new() };
-    let (calls, log) = (calls.clone(), syncfs_misses_journal_errors.then(|| store.log.segments()));
+    let (calls, log) = (calls.clone(), flush_needs_commit.then(|| store.log.segments()));
     let writeback = store.writeback.clone();
     Box::new(move || {
         writeback.drain();
@@ -291,7 +288,8 @@ pub fn fsyncer(store: &mut PosixStore, gfid: &Gfid, data_only: bool) -> Result<F
     let (calls, flush) = (store.syncing.calls.clone(), flusher_for(store, &[*gfid]));
     Ok(Box::new(move || {
         flush()?;
-        calls.on_file(&file, |file| if data_only { fs::fdatasync(file) } else { fs::fsync(file) })
+        calls.on_file(&file, |file| if data_only { fs::fdatasync(file) } else { fs::fsync(file) })?;
+        calls.error.record(calls.flush_data_disk())
     }))
 }
 

@@ -350,17 +350,20 @@ impl Descriptor {
         if self.disks.lock().inodes[self.inode].log.is_some() { self.write_back() } else { self.fsync() }
     }
 
+    /// As on XFS after another program's fsync, the data reaches the device's cache after the last commit has flushed that.
     pub fn syncfs(&self) -> Result<()> {
         self.process.call().map_err(|_| Errno::IO)?;
         let (device, mut disks) = (self.device(), self.disks.lock());
         disks.counts.flushes += 1;
+        // A failing device fails this one like all others.
+        let result = disks.write_back(self.inode).map(|()| disks.commit(device));
         for inode in 0..disks.inodes.len() {
             if disks.inodes[inode].device == device && disks.inodes[inode].data.is_dirty() {
-                disks.write_back(inode).ok();
+                let is_log = disks.inodes[inode].log.is_some();
+                _ = if is_log { disks.write_back(inode) } else { disks.write_to_device(inode) };
             }
         }
-        // A failing device fails this one like all others.
-        disks.write_back(self.inode).map(|()| disks.commit(device))
+        result
     }
 
     pub fn drop_cache(&self) -> Result<()> {

@@ -56,7 +56,7 @@ pub fn discard(brick: &Path, number: u64) -> io::Result<()> {
     }
     let (dir, position) = (lock(brick)?, position_in(&path));
     position.forget_position();
-    fs::syncfs(&dir)?;
+    fs::flush_file_system(&dir)?;
     match position.load::<Position>(number) {
         Some(_) => Err(io::Error::other("its saved position cannot be deleted")),
         None => images::remove(&path),
@@ -111,7 +111,7 @@ impl Partial {
         remove_if_present(&to)?;
         fs::rename(&from, &to)?;
         position_in(&to).forget_position();
-        fs::syncfs(&File::open(&to)?)?;
+        fs::flush_file_system(&File::open(&to)?)?;
         Ok(damaged)
     }
 }
