@@ -21,8 +21,8 @@ use std::ops::Range;
 
 /// Files that are told apart; with more of them it may be any file.
 const FILES_MAX: Limit<usize> = Limit { real: 8_192, small: 8 };
-/// What file systems zero in place is less than a block of theirs; a smaller one than this is not in use.
-const BLOCK_BYTES: u64 = 4_096;
+/// A truncation zeroes the rest of its last block in place. This is the largest block of XFS, ext4 and btrfs.
+const BLOCK_BYTES: u64 = 65_536;
 /// Stands for any file.
 const ANY: Gfid = Gfid([0; 16]);
 
@@ -263,7 +263,8 @@ mod tests {
         let (gfid, end) = (file(1), TO_END);
         assert_eq!(overwritten(&write(1)).collect::<Vec<_>>(), [(gfid, 0..5)]);
         let cut = |start| [Key::Object { gfid }, Key::Data { gfid, start, end }];
-        assert_eq!(overwritten(&cut(0)).count() + overwritten(&cut(8192)).count(), 0);
+        assert_eq!(overwritten(&cut(0)).count() + overwritten(&cut(131_072)).count(), 0);
+        assert_eq!(overwritten(&cut(32_768)).count(), 1, "a block may have 64 KiB");
         assert_eq!(overwritten(&cut(5)).collect::<Vec<_>>(), [(gfid, 5..end)], "the rest of the block");
     }
 }
