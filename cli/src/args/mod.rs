@@ -140,7 +140,7 @@ pub enum VolumeCommand {
         /// Block size of a striped volume, a multiple of 64KiB up to 64MiB; 1MiB if not given
         #[arg(long, value_name = "SIZE", value_parser = brickfs_common::stripes::parse_block_size)]
         block_size: Option<u64>,
-        /// Allow bricks on the root file system (two replicas on one node are never allowed)
+        /// Allow bricks on the root file system or on one with unsafe settings (two replicas on one node are never allowed)
         #[arg(long)]
         force: bool,
         /// Start the volume too

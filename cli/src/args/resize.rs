@@ -11,7 +11,7 @@ pub struct AddBrick {
     /// A higher replica count adds the bricks to the existing replica sets, in set order
     #[arg(long, value_name = "N")]
     pub replica: Option<u16>,
-    /// Also accept bricks on the root file system
+    /// Also accept bricks on the root file system or on one with unsafe settings
     #[arg(long)]
     pub force: bool,
     /// The new bricks, NODE:/PATH each; with R replicas, every R consecutive bricks form one replica set

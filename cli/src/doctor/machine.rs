@@ -2,7 +2,7 @@
 
 use super::findings::{About, Check, Findings};
 use crate::output::size;
-use brickfs_client::host_facts::{NO_SUBVOLUME, is_older};
+use brickfs_client::host_facts::{NO_BIGTIME, NO_SUBVOLUME, is_older};
 use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
 
 /// Below this, `brickd` is about to use up its reserve.
@@ -87,6 +87,10 @@ fn check_brick(about: &mut About<'_>, brick: &BrickFacts, state: &DirectoryFacts
         about.warning("it shares its file system with the state directory, which must never fill up", own_disk);
     }
     match disk.fs_type.as_str() {
+        "xfs" if disk.options.iter().any(|option| option == NO_BIGTIME) => about.warning(
+            "its XFS cannot store dates after 2038, so such dates can differ between replicas",
+            "stop brickd, unmount the disk, and run 'xfs_admin -O bigtime=1' on it",
+        ),
         "xfs" | "ext4" | "tmpfs" | "ramfs" | "" => {}
         "btrfs" => check_btrfs(about, disk),
         other => about.warning(

@@ -3,6 +3,7 @@
 use super::system;
 use crate::args::FileSystem;
 use anyhow::Context as _;
+use brickfs_client::host_facts::{is_older, kernel_release};
 use clap::ValueEnum as _;
 use std::path::Path;
 use std::process::Command;
@@ -39,9 +40,20 @@ impl FileSystem {
 
     /// Formats a device. mkfs is never forced, so its own checks apply as well.
     pub fn make(self, device: &Path) -> anyhow::Result<()> {
-        // Larger inodes keep the extended attributes of a file out of an extra block.
-        let options: &[&str] = if self == FileSystem::Ext4 { &["-I", "512"] } else { &[] };
+        let options: &[&str] = match self {
+            // Larger inodes keep the extended attributes of a file out of an extra block.
+            FileSystem::Ext4 => &["-I", "512"],
+            // Dates after 2038 are the default only since xfsprogs 5.15.
+            FileSystem::Xfs if self.supports_bigtime()? => &["-m", "bigtime=1"],
+            FileSystem::Xfs | FileSystem::Btrfs => &[],
+        };
         system::run(self.mkfs().arg("-q").args(options).arg(device)).map(drop)
+    }
+
+    fn supports_bigtime(self) -> anyhow::Result<bool> {
+        let banner = system::run(self.mkfs().arg("-V"))?;
+        let version = banner.split_whitespace().next_back().unwrap_or_default();
+        Ok(!is_older(version, (5, 10)) && !is_older(&kernel_release(), (5, 10)))
     }
 
     fn mkfs(self) -> Command {

@@ -9,6 +9,7 @@ use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::BrickId;
 use brickfs_common::snapshot::drained;
 use brickfs_common::volume_spec::{is_node_name, shorten};
+use brickfs_host::file_system;
 use brickfs_store::adopt::is_glusterfs_brick;
 use brickfs_store::format::{DOT_DIR, read_identity};
 use serde::{Deserialize, Serialize};
@@ -94,7 +95,26 @@ pub fn check_brick_but(
             checked.brick
         );
     }
+    if !force {
+        check_settings(&checked)?;
+    }
     Ok(checked)
+}
+
+/// Refuses a file system that may not keep what it is given.
+fn check_settings(CheckedBrick { brick, resolved, existing, .. }: &CheckedBrick) -> anyhow::Result<()> {
+    let path = resolved.parent().filter(|_| existing.is_none()).unwrap_or(resolved);
+    let dir = fs::File::open(path).with_context(|| format!("brick {brick}: cannot open {}", path.display()))?;
+    if let Some(hazard) = file_system::hazard(&dir) {
+        bail!("brick {brick}: {hazard}: use a file system without that option, or --force");
+    }
+    if file_system::lacks_bigtime(&dir) {
+        bail!(
+            "brick {brick} is on an XFS that cannot store dates after 2038: unmount it and run 'xfs_admin -O bigtime=1', \
+             or use --force"
+        );
+    }
+    Ok(())
 }
 
 /// Checks the place of a brick, but neither its contents nor its file system.

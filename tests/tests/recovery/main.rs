@@ -11,3 +11,4 @@ mod restarts;
 mod syncfs;
 mod unsynced_renames;
 mod volume_sync;
+mod write_caches;

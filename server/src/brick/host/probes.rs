@@ -7,8 +7,9 @@ use super::lock;
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::SetId;
+use brickfs_host::file_system::{self, Hazard};
 use brickfs_set::replication::status::report_if_emptied;
-use brickfs_store::format::DOT_DIR;
+use brickfs_store::format::{DOT_DIR, has_cluster_9};
 use brickfs_volume::Volume;
 use rustix::fs::{Mode, OFlags};
 use std::collections::BTreeMap;
@@ -25,6 +26,8 @@ const HANGS_AFTER: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub struct Probes {
     faults: Mutex<BTreeMap<SetId, Fault>>,
+    /// Has an entry for each brick whose settings have been read. A remount can change them.
+    hazards: Mutex<BTreeMap<SetId, Option<Hazard>>>,
     running: Mutex<Option<(SetId, Instant)>>,
 }
 
@@ -35,16 +38,36 @@ impl Probes {
         let open: BTreeMap<SetId, PathBuf> =
             volume.lock().bricks().map(|engine| (engine.id(), engine.disk().path().to_owned())).collect();
         lock(&self.faults).retain(|set, _| open.contains_key(set));
+        lock(&self.hazards).retain(|set, _| open.contains_key(set));
         for (set, path) in open {
+            *lock(&self.running) = Some((set, Instant::now()));
+            if round.is_multiple_of(ROUNDS) || !lock(&self.hazards).contains_key(&set) {
+                self.read_settings(set, &path);
+            }
             if round.is_multiple_of(ROUNDS) || lock(&self.faults).contains_key(&set) {
-                *lock(&self.running) = Some((set, Instant::now()));
                 match probe(&path) {
                     Some(fault) => lock(&self.faults).insert(set, fault),
                     None => lock(&self.faults).remove(&set),
                 };
-                *lock(&self.running) = None;
             }
+            *lock(&self.running) = None;
         }
+    }
+
+    fn read_settings(&self, set: SetId, brick: &Path) {
+        // An older node takes any fault for damage, and would refuse to stop for its upgrade.
+        let hazard = std::fs::File::open(brick).ok().and_then(|dir| file_system::hazard(&dir));
+        let hazard = hazard.filter(|_| has_cluster_9(brick));
+        let known = lock(&self.hazards).insert(set, hazard).flatten();
+        if let Some(hazard) = hazard.filter(|_| hazard != known) {
+            tracing::warn!(brick = %brick.display(), "{hazard}");
+        }
+    }
+
+    /// The unsafe setting of the file system under a set's brick. The brick is served all the same.
+    pub(super) fn hazard(&self, set: SetId) -> Option<Fault> {
+        let hazard = lock(&self.hazards).get(&set).copied()??;
+        Some(Fault::new(Cause::UnsafeFileSystem, hazard.to_string()))
     }
 
     /// What is wrong with the disk of a set's brick.

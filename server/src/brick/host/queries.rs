@@ -116,6 +116,7 @@ impl Host {
             bricks.extend(answer.into_iter().flatten().filter(|brick| served.index_of(brick.set) == index));
         }
         for brick in bricks.iter_mut().filter(|brick| brick.online) {
+            brick.faults.extend(served.shard_of(brick.set).probes.hazard(brick.set));
             if let Some(fault) = served.shard_of(brick.set).probes.fault(brick.set) {
                 brick.take_offline(fault);
             }

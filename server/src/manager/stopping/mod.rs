@@ -49,7 +49,8 @@ fn ask_replicas(manager: &Manager, state: &ClusterState, node: NodeId) -> anyhow
 fn condition_of(status: &BrickStatus) -> Condition {
     Condition {
         is_intact: status.online && status.error.is_none(),
-        is_damaged: !status.damage.is_empty() || !status.faults.is_empty(),
+        is_damaged: !status.damage.is_empty()
+            || status.faults.iter().any(|fault| fault.cause != Cause::UnsafeFileSystem),
         knows_differences: status.set_faults.iter().any(|fault| fault.cause == Cause::ReplicasDiffer),
         is_recovering: status.is_mending,
         behind: status.left.iter().map(|(brick, _)| *brick).collect(),

@@ -31,6 +31,8 @@ pub enum Problem {
     Unreadable,
     // `--force` accepts those from here on.
     RootFileSystem,
+    UnsafeFileSystem,
+    NoBigtime,
     InUse,
     Exported,
     GlusterStarted,
@@ -99,6 +101,10 @@ impl Problem {
             Problem::Unreadable => "These cannot be read: repair the file system",
             Problem::RootFileSystem => {
                 "It is on the root file system, which a full volume would fill: move it to a disk of its own"
+            }
+            Problem::UnsafeFileSystem => "It is not safe from a power loss: mount its file system without this option",
+            Problem::NoBigtime => {
+                "Its XFS cannot store dates after 2038: unmount it and run 'xfs_admin -O bigtime=1', or copy the data"
             }
             Problem::InUse => {
                 "Programs have files open in it or work in it, and their later writes would count as damage: stop them"

@@ -5,6 +5,7 @@ use super::tree::{Object, one_line};
 use super::{MARK_XATTR, glusterfs};
 use crate::fs::{self, File};
 use crate::images::btrfs;
+use brickfs_host::file_system;
 use rustix::fs::{FsWord, OFlags, StatVfsMountFlags, StatxFlags};
 use rustix::io::Errno;
 use std::os::unix::ffi::OsStrExt as _;
@@ -30,6 +31,12 @@ pub fn check(path: &Path, root: &File, findings: &mut Findings) -> anyhow::Resul
     }
     if btrfs::device_of(path)? == btrfs::device_of(Path::new("/"))? {
         findings.add(Problem::RootFileSystem);
+    }
+    if let Some(hazard) = file_system::hazard(root.as_linux()?) {
+        findings.add_case(Problem::UnsafeFileSystem, || hazard.to_string());
+    }
+    if file_system::lacks_bigtime(root.as_linux()?) {
+        findings.add(Problem::NoBigtime);
     }
     if !TESTED.contains(&fs_type) {
         findings.note("BrickFS is not tested on this type of file system");
