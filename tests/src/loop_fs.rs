@@ -107,8 +107,14 @@ impl LoopFs {
 
     /// The power is back: mounts what the device has.
     pub fn mount_again(&self) -> anyhow::Result<()> {
+        self.while_unmounted(|_| Ok(()))
+    }
+
+    /// Unmounts it, passes the path of its device to `work`, and mounts it again.
+    pub fn while_unmounted<T>(&self, work: impl FnOnce(&str) -> anyhow::Result<T>) -> anyhow::Result<T> {
         rustix::mount::unmount(&self.point, UnmountFlags::NOFOLLOW).at(&self.point)?;
-        self.mount()
+        let result = work(&self.device)?;
+        self.mount().map(|()| result)
     }
 
     /// Unmounts it, and frees its device and its image. Fails while a process uses it.

@@ -1,9 +1,12 @@
-//! What happens to the volume, and what the operator does about it. Node 1 never restarts, so that a leak shows there.
+//! What happens to the volume, and what the operator does about it. Node 1 restarts only when all nodes lose power, so
+//! that a leak shows there.
 
 use super::PATIENCE;
-use super::checks::{FIRST_SNAPSHOT, Snapshots, drop_cached_archive, images_exist};
-use super::programs::{ARCHIVE, Load, Programs};
+use super::checks::{FIRST_SNAPSHOT, Snapshots, images_exist};
+use super::programs::{Load, Programs};
+use super::rot::{BLOCK_BYTES, Block, has_archive};
 use super::volume::{Disk, KINDS, Volume};
+use super::{overlaps, repairs};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::say;
 use brickfs_tests::eventually::eventually_ok;
@@ -13,14 +16,13 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use std::fs::{self, File};
-use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::time::UNIX_EPOCH;
 
-const MORTAL_NODES: [usize; 2] = [2, 3];
+pub const MORTAL_NODES: [usize; 2] = [2, 3];
 /// The events that end the mounts come once in so many rounds, so that a leak shows in those too.
 const REMOUNT_ROUNDS: u64 = 6;
-const BLOCK_BYTES: usize = 4_096;
 const XFS_BALLAST_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,9 +38,18 @@ pub enum Event {
     Grow,
     Shrink,
     Restore,
+    PowerLossTwice,
+    RotAndPowerLoss,
+    RotAndOutage,
+    RefillAndPowerLoss,
+    RefillAndOutage,
+    RefillAndRot,
+    ReplaceAndRot,
+    XfsRepair,
+    XfsRepairLog,
 }
 
-const EVENTS: [(&str, Event); 9] = [
+const EVENTS: [(&str, Event); 18] = [
     ("restart", Event::Restart),
     ("power-loss", Event::PowerLoss),
     ("outage", Event::Outage),
@@ -48,6 +59,15 @@ const EVENTS: [(&str, Event); 9] = [
     ("grow", Event::Grow),
     ("shrink", Event::Shrink),
     ("restore", Event::Restore),
+    ("power-loss-twice", Event::PowerLossTwice),
+    ("rot-power-loss", Event::RotAndPowerLoss),
+    ("rot-outage", Event::RotAndOutage),
+    ("refill-power-loss", Event::RefillAndPowerLoss),
+    ("refill-outage", Event::RefillAndOutage),
+    ("refill-rot", Event::RefillAndRot),
+    ("replace-rot", Event::ReplaceAndRot),
+    ("xfs-repair", Event::XfsRepair),
+    ("xfs-repair-log", Event::XfsRepairLog),
 ];
 
 impl Event {
@@ -60,9 +80,37 @@ impl Event {
     pub fn round(number: u64, rng: &mut StdRng) -> Vec<Event> {
         let mut events = EVENTS.map(|it| it.1).to_vec();
         events
-            .retain(|event| number.is_multiple_of(REMOUNT_ROUNDS) || !matches!(event, Event::Restore | Event::Outage));
+            .retain(|event| number.is_multiple_of(REMOUNT_ROUNDS) || !(*event == Event::Restore || event.is_outage()));
         events.shuffle(rng);
         events
+    }
+
+    /// Whether the clients lose power.
+    pub fn is_outage(self) -> bool {
+        matches!(self, Event::Outage | Event::RotAndOutage | Event::RefillAndOutage)
+    }
+
+    /// Whether it can leave damage that only a scrub finds.
+    pub fn hides_rot(self) -> bool {
+        matches!(self, Event::RotAndPowerLoss | Event::RotAndOutage | Event::RefillAndRot | Event::ReplaceAndRot)
+    }
+
+    pub fn is_repair(self) -> bool {
+        matches!(self, Event::XfsRepair | Event::XfsRepairLog)
+    }
+
+    fn kills_disk(self) -> bool {
+        matches!(self, Event::DeadDisk | Event::RefillAndPowerLoss | Event::RefillAndOutage | Event::RefillAndRot)
+    }
+
+    pub fn may_renew_ledgers(self) -> bool {
+        self.kills_disk()
+            || self.is_repair()
+            || matches!(self, Event::Grow | Event::Shrink | Event::Restore | Event::ReplaceAndRot)
+    }
+
+    pub fn may_damage_data(self) -> bool {
+        self.kills_disk() || self.is_repair() || self.hides_rot() || self == Event::Rot
     }
 
     /// The part of the event during which the programs run.
@@ -80,24 +128,26 @@ impl Event {
                 load.must_advance(5)?;
                 nodes.start(node)?;
             }
-            Event::PowerLoss => {
-                volume.site.nodes.pause(node)?;
-                cut_power(volume, node)?;
-                load.must_advance(5)?;
-                volume.site.nodes.start(node)?;
-            }
-            Event::Outage => {
-                MORTAL_NODES.iter().try_for_each(|node| volume.site.nodes.pause(*node))?;
-                load.lose_power()?;
-                MORTAL_NODES.iter().try_for_each(|node| cut_power(volume, *node))?;
-                return MORTAL_NODES.iter().try_for_each(|node| volume.site.nodes.start(*node));
-            }
+            Event::PowerLoss => power_loss(volume, load, node)?,
+            Event::Outage => outage(volume, load, &MORTAL_NODES)?,
             Event::DeadDisk => replace_dead_disk(volume, load, rng)?,
             Event::FullDisk => fill_disk(volume, load, rng)?,
             Event::Rot => rot(volume, rng)?,
             Event::Grow => grow(volume)?,
             Event::Shrink => shrink(volume, rng)?,
             Event::Restore => {}
+            Event::PowerLossTwice => overlaps::power_loss_twice(volume, load, node, rng)?,
+            Event::RotAndPowerLoss => overlaps::rot_and_power_loss(volume, load, rng)?,
+            Event::RotAndOutage => overlaps::rot_and_outage(volume, load, rng)?,
+            Event::RefillAndPowerLoss => overlaps::refill_and_power_loss(volume, load, rng)?,
+            Event::RefillAndOutage => overlaps::refill_and_outage(volume, load, rng)?,
+            Event::RefillAndRot => overlaps::refill_and_rot(volume, load, rng)?,
+            Event::ReplaceAndRot => overlaps::replace_and_rot(volume, rng)?,
+            Event::XfsRepair => repairs::damaged_inode(volume, load, rng)?,
+            Event::XfsRepairLog => repairs::discarded_journal(volume, load, rng)?,
+        }
+        if self.is_outage() {
+            return Ok(());
         }
         volume.wait_healthy()?;
         images_exist(volume)?;
@@ -105,46 +155,79 @@ impl Event {
     }
 }
 
-fn detail(text: &str) {
-    say(&format!("           {text}"));
+/// Prints a step with the time of day in UTC, as the logs have it.
+pub fn detail(text: &str) {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    say(&format!("           {:02}:{:02}:{:02} {text}", now / 3_600 % 24, now / 60 % 60, now % 60));
 }
 
-fn choose_disk(volume: &Volume, rng: &mut StdRng, suits: fn(&Disk) -> bool) -> anyhow::Result<Rc<Disk>> {
+pub fn choose_disk(volume: &Volume, rng: &mut StdRng, suits: fn(&Disk) -> bool) -> anyhow::Result<Rc<Disk>> {
     let disk = volume.sets()?.into_values().flatten().filter(|disk| suits(disk)).choose(rng).context("no disk")?;
     detail(&format!("{} on {:?}", disk.brick(), disk.fs.kind()));
     Ok(disk)
 }
 
-fn cut_power(volume: &mut Volume, node: usize) -> anyhow::Result<()> {
+pub fn cut_power(volume: &mut Volume, node: usize) -> anyhow::Result<()> {
     detail(&format!("node {node} loses power"));
     volume.file_systems(node).try_for_each(LoopFs::lose_power)?;
-    volume.site.nodes.kill(node)?;
-    volume.file_systems(node).try_for_each(LoopFs::mount_again)
+    volume.site.nodes.kill(node)
+}
+
+/// One node loses power, and the programs continue without it for a while.
+pub fn power_loss(volume: &mut Volume, load: &Load<'_>, node: usize) -> anyhow::Result<()> {
+    volume.site.nodes.pause(node)?;
+    cut_power(volume, node)?;
+    volume.mount_disks_again(node)?;
+    load.must_advance(5)?;
+    volume.site.nodes.start(node)
+}
+
+/// These nodes and both clients lose power at once.
+pub fn outage(volume: &mut Volume, load: &Load<'_>, nodes: &[usize]) -> anyhow::Result<()> {
+    nodes.iter().try_for_each(|node| volume.site.nodes.pause(*node))?;
+    load.lose_power()?;
+    nodes.iter().try_for_each(|node| cut_power(volume, *node))?;
+    nodes.iter().try_for_each(|node| volume.mount_disks_again(*node))?;
+    nodes.iter().try_for_each(|node| volume.site.nodes.start(*node))
+}
+
+pub fn kill_disk(volume: &Volume, load: &Load<'_>, disk: &Disk) -> anyhow::Result<()> {
+    disk.fs.lose_power()?;
+    volume.wait_unhealthy()?;
+    load.must_advance(5)
+}
+
+/// Puts an empty disk in the place of a dead one, and starts its refill.
+pub fn reset_brick(volume: &mut Volume, dead: &Rc<Disk>, kind: Kind) -> anyhow::Result<Rc<Disk>> {
+    detail(&format!("reset-brick onto {kind:?}"));
+    volume.site.nodes.stop(dead.node)?;
+    volume.remove_disk(dead)?;
+    let new = volume.new_disk(dead.node, kind, Some(dead))?;
+    volume.site.nodes.start(dead.node)?;
+    volume.wait("the status shows the empty disk", "volume status", &[], |it| {
+        it.to_string().contains("has no .brickfs")
+    })?;
+    volume.run("volume reset-brick", &[&new, "--no-wait"])?;
+    volume.disk_of(&dead.path().to_string_lossy())
 }
 
 fn replace_dead_disk(volume: &mut Volume, load: &Load<'_>, rng: &mut StdRng) -> anyhow::Result<()> {
     let (dead, kind) = (choose_disk(volume, rng, |_| true)?, KINDS[rng.random_range(0..2)]);
-    dead.fs.lose_power()?;
-    volume.wait_unhealthy()?;
-    load.must_advance(5)?;
+    kill_disk(volume, load, &dead)?;
     if MORTAL_NODES.contains(&dead.node) && rng.random::<bool>() {
-        detail(&format!("reset-brick onto {kind:?}"));
-        volume.site.nodes.stop(dead.node)?;
-        volume.remove_disk(&dead)?;
-        let new = volume.new_disk(dead.node, kind, Some(&dead))?;
-        volume.site.nodes.start(dead.node)?;
-        volume.wait("the status shows the empty disk", "volume status", &[], |it| {
-            it.to_string().contains("has no .brickfs")
-        })?;
-        volume.run("volume reset-brick", &[&new]).map(drop)
+        reset_brick(volume, &dead, kind).map(drop)
     } else {
-        detail(&format!("replace-brick onto {kind:?}"));
-        // The third node, because a set has at most one brick on each.
-        let set = volume.sets()?.into_values().find(|set| set.iter().any(|disk| Rc::ptr_eq(disk, &dead)));
-        let node = (1..=3).find(|node| set.iter().flatten().all(|disk| disk.node != *node)).context("no node")?;
-        let new = volume.new_disk(node, kind, None)?;
-        volume.run("volume replace-brick", &[&dead.brick(), &new]).map(drop)
+        replace_brick(volume, &dead, kind, &[])
     }
+}
+
+/// Moves a brick to the third node, because a set has at most one brick on each.
+pub fn replace_brick(volume: &mut Volume, old: &Rc<Disk>, kind: Kind, flags: &[&str]) -> anyhow::Result<()> {
+    detail(&format!("replace-brick onto {kind:?}"));
+    let taken = [old.node, volume.partner_of(old)?.node];
+    let node = (1..=3).find(|node| !taken.contains(node)).context("no node")?;
+    let (old, new) = (old.brick(), volume.new_disk(node, kind, None)?);
+    volume.run("volume replace-brick", &[&[old.as_str(), new.as_str()], flags].concat()).map(drop)
 }
 
 /// Takes every block, except those of a ballast that an XFS brick has released: it has no second one.
@@ -182,22 +265,8 @@ fn fill_disk(volume: &Volume, load: &Load<'_>, rng: &mut StdRng) -> anyhow::Resu
 fn rot(volume: &Volume, rng: &mut StdRng) -> anyhow::Result<()> {
     // A snapshot that is taken during the scrub could inherit the damage unseen.
     volume.settle()?;
-    let disk = choose_disk(volume, rng, |disk| fs::read_dir(disk.path().join(ARCHIVE)).is_ok_and(|it| it.count() > 0))?;
-    let file = fs::read_dir(disk.path().join(ARCHIVE))?.choose(rng).context("no file")??.path();
-    let content = fs::read(&file)?;
-    let block = content.chunks(BLOCK_BYTES).choose(rng).context("no block")?;
-    disk.fs.sync()?;
-    let device = File::options().read(true).write(true).open(disk.fs.path().with_extension("img"))?;
-    let (mut chunk, mut damaged) = (vec![0; 1 << 20], 0);
-    for start in (0..device.metadata()?.len()).step_by(chunk.len()) {
-        device.read_exact_at(&mut chunk, start)?;
-        for (index, _) in chunk.chunks(BLOCK_BYTES).enumerate().filter(|(_, found)| *found == block) {
-            device.write_all_at(&[!block[0]], start + (index * BLOCK_BYTES) as u64)?;
-            damaged += 1;
-        }
-    }
-    ensure!(damaged > 0, "{} is not on its device", file.display());
-    drop_cached_archive(&disk.path())?;
+    let disk = choose_disk(volume, rng, has_archive)?;
+    Block::choose(&disk, rng)?.damage(&disk)?;
     volume.scrub().pass().map(drop)
 }
 

@@ -4,16 +4,21 @@
 //! `docs/contributing.md` lists the settings. The seed fixes the events and the programs' choices, but not their timing.
 
 mod checks;
+mod diagnosis;
 mod events;
 mod figures;
 mod files;
+mod overlaps;
 mod programs;
+mod repairs;
+mod rot;
 mod volume;
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, long_case, say};
 use brickfs_tests::needs::{BTRFS_SHUTDOWN, LOOP_MOUNT, Need, is_soak};
 use checks::Snapshots;
+use diagnosis::Diagnosis;
 use events::Event;
 use programs::Programs;
 use rand::rngs::StdRng;
@@ -31,11 +36,12 @@ fn setting(name: &str) -> Option<String> {
 #[test]
 fn a_volume_outlasts_random_operator_events() -> anyhow::Result<()> {
     let seconds = setting("LIFETIME_SECONDS").map(|text| text.parse()).transpose().context("LIFETIME_SECONDS")?;
-    let duration = Duration::from_secs(seconds.unwrap_or(if is_soak() { 600 } else { 120 }));
+    let duration = Duration::from_secs(seconds.unwrap_or(if is_soak() { 600 } else { 110 }));
     let listed: Option<Vec<Event>> = setting("LIFETIME_EVENTS")
         .map(|text| text.split(',').map(Event::named).collect::<anyhow::Result<_>>())
         .transpose()?;
-    let needs = [LOOP_MOUNT, BTRFS_SHUTDOWN, &[Need::Program("sqlite3")]].concat();
+    let needs =
+        [LOOP_MOUNT, BTRFS_SHUTDOWN, &["sqlite3", "fsfreeze", "xfs_db", "xfs_repair"].map(Need::Program)].concat();
     long_case(&needs, (!is_soak()).then_some(CI_SEED), duration, |case| live(case, duration, listed));
     Ok(())
 }
@@ -51,7 +57,10 @@ fn live(case: &Case, duration: Duration, listed: Option<Vec<Event>>) -> anyhow::
     let events = (0..).flat_map(|round| listed.clone().unwrap_or_else(|| Event::round(round, &mut order)));
     for (number, event) in (1..).zip(events).take_while(|(number, _)| *number <= least || begun.elapsed() < duration) {
         say(&format!("{:5} s  event {number}: {event:?}", begun.elapsed().as_secs()));
-        life.go_through(event, &mut case.rng(1 + number)).with_context(|| format!("event {number}: {event:?}"))?;
+        let diagnosis = Diagnosis::begin(&life.volume);
+        life.go_through(event, &mut case.rng(1 + number))
+            .inspect_err(|error| diagnosis.print(&life.volume, error))
+            .with_context(|| format!("event {number}: {event:?}"))?;
         say(&format!("{:5} s  figures: {}", begun.elapsed().as_secs(), figures::line(&life.volume, &life.programs)?));
     }
     life.programs.unmount()
@@ -67,16 +76,25 @@ impl Life {
     fn go_through(&mut self, event: Event, rng: &mut StdRng) -> anyhow::Result<()> {
         let Life { programs, volume, snapshots } = self;
         let before = checks::checksums(volume)?;
+        volume.may_set_aside = event.is_outage() || event.is_repair();
         programs.work_during(|load| {
             snapshots.take(volume, load, rng)?;
             snapshots.make_schedule_due(volume)?;
             event.happen(volume, load, rng)
         })?;
         volume.settle()?;
-        checks::redundancy(volume)?;
-        if event == Event::Outage {
+        if event.is_outage() {
             programs.mount(volume)?;
         }
+        if event.hides_rot() {
+            let root = programs.mounts()[1].path();
+            checks::drop_cached_archive(root)
+                .and_then(|()| programs.check_archive(root))
+                .context("before the scrub")?;
+            volume.scrub().pass()?;
+            volume.wait_healthy()?;
+        }
+        checks::redundancy(volume)?;
         snapshots.check(volume, programs)?;
         if event == Event::Restore {
             events::restore(volume, programs, snapshots, rng)?;
@@ -86,9 +104,8 @@ impl Life {
         }
         programs.check(volume)?;
         let after = checks::checksums(volume)?;
-        let has_new_bricks = matches!(event, Event::DeadDisk | Event::Grow | Event::Shrink | Event::Restore);
-        ensure!(has_new_bricks || before.0 == after.0, "a brick has given up its checksums");
-        ensure!(matches!(event, Event::Rot | Event::DeadDisk) || before.1 == after.1, "a node has found damage");
+        ensure!(event.may_renew_ledgers() || before.0 == after.0, "a brick has given up its checksums");
+        ensure!(event.may_damage_data() || before.1 == after.1, "a node has found damage");
         volume.remove_unused_disks()
     }
 }

@@ -53,6 +53,11 @@ pub struct Load<'a> {
 }
 
 impl Load<'_> {
+    /// One of the mounts.
+    pub fn root(&self) -> &Path {
+        self.mounts[0].path()
+    }
+
     pub fn progress(&self) -> Progress {
         self.steps.each_ref().map(|steps| steps.load(SeqCst))
     }
@@ -232,10 +237,14 @@ impl Programs {
         [0; 3]..=self.done
     }
 
+    pub fn check_archive(&self, root: &Path) -> anyhow::Result<()> {
+        Model::read(&root.join(ARCHIVE))?.must_be_among(std::slice::from_ref(&self.archive)).context(ARCHIVE)
+    }
+
     /// Reads a mount, which must hold what the programs had stored at some moment of a period.
     pub fn read(&self, root: &Path, period: &RangeInclusive<Progress>) -> anyhow::Result<Contents> {
         let possible = |program: usize, count: usize| period.start()[program]..count.min(period.end()[program] + 2);
-        Model::read(&root.join(ARCHIVE))?.must_be_among(std::slice::from_ref(&self.archive)).context(ARCHIVE)?;
+        self.check_archive(root)?;
         let trees = [Model::read(&root.join(TREES[0]))?, Model::read(&root.join(TREES[1]))?];
         for (number, states) in self.trees.iter().enumerate() {
             trees[number].must_be_among(&states[possible(number, states.len())]).context(TREES[number])?;

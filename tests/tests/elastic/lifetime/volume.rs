@@ -1,6 +1,7 @@
 //! Three nodes and a volume of two replicas. Every brick has a disk of its own, and a new set has one XFS and one btrfs.
 
 use super::PATIENCE;
+use super::events::detail;
 use anyhow::{Context as _, ensure};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::SetId;
@@ -9,6 +10,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
+use brickfs_tests::run::shell;
 use brickfs_tests::scrub::Scrub;
 use brickfs_tests::site::{Machine, Site, VOLUME};
 use serde_json::Value;
@@ -22,6 +24,7 @@ pub const KINDS: [Kind; 2] = [Kind::Xfs, Kind::Btrfs];
 pub const SCHEDULED: usize = 1;
 /// Each look starts `brickctl`, which would otherwise take much of the CPU.
 const POLL_PAUSE: Duration = Duration::from_millis(150);
+const ASIDE_DIR: &str = ".brickfs/aside";
 const DISK_MIB: u64 = 700;
 
 fn poll<T>(what: &str, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
@@ -48,6 +51,8 @@ impl Disk {
 /// Commands go to node 1.
 pub struct Volume {
     pub site: Site,
+    /// Whether the current event is a reason for a heal to set files aside.
+    pub may_set_aside: bool,
     clients: Vec<Machine>,
     /// The disks with the nodes' state.
     system_disks: Vec<LoopFs>,
@@ -71,7 +76,15 @@ impl Volume {
         nodes.wait_voters()?;
         let site = Site { nodes, dir };
         let clients = vec![site.add(1, "client-0", &[])?, site.add(1, "client-1", &[])?];
-        let mut volume = Volume { site, clients, system_disks, disks: Vec::new(), disks_made: 0, sets_made: 0 };
+        let mut volume = Volume {
+            site,
+            may_set_aside: false,
+            clients,
+            system_disks,
+            disks: Vec::new(),
+            disks_made: 0,
+            sets_made: 0,
+        };
         let [[a, b], [c, d]] = [volume.new_set()?, volume.new_set()?];
         volume.run("volume create", &["--replica=2", &a, &b, &c, &d])?;
         volume.run("volume start", &[])?;
@@ -104,7 +117,22 @@ impl Volume {
     }
 
     pub fn wait_healthy(&self) -> anyhow::Result<()> {
-        poll("the volume is healthy", || self.run("volume status", &["--check"])).map(drop)
+        poll("the volume is healthy", || {
+            let verdict = self.run("volume status", &["--check"]);
+            if self.may_set_aside && verdict.as_ref().is_err_and(|error| error.to_string().contains(ASIDE_DIR)) {
+                self.delete_files_set_aside()?;
+            }
+            verdict.map(drop)
+        })
+    }
+
+    /// Does what the status asks for. The checks of the contents then show whether any of the files was needed.
+    fn delete_files_set_aside(&self) -> anyhow::Result<()> {
+        for dir in self.disks.iter().map(|disk| disk.path().join(ASIDE_DIR)).filter(|dir| dir.exists()) {
+            let deleted = shell(r#"find "$1" -mindepth 1 -delete -print"#, &[&dir])?.ok()?;
+            deleted.lines().for_each(|path| detail(&format!("the operator deletes {path}")));
+        }
+        Ok(())
     }
 
     pub fn scrub(&self) -> Scrub {
@@ -158,6 +186,16 @@ impl Volume {
             sets.entry(serde_json::from_value(brick["set"].clone())?).or_default().push(disk);
         }
         Ok(sets)
+    }
+
+    /// The other disk of a set.
+    pub fn partner_of(&self, disk: &Rc<Disk>) -> anyhow::Result<Rc<Disk>> {
+        let set = self.sets()?.into_values().find(|set| set.iter().any(|other| Rc::ptr_eq(other, disk)));
+        set.into_iter().flatten().find(|other| !Rc::ptr_eq(other, disk)).context("the disk has no partner")
+    }
+
+    pub fn mount_disks_again(&self, node: usize) -> anyhow::Result<()> {
+        self.file_systems(node).try_for_each(LoopFs::mount_again)
     }
 
     /// Mounts a new disk, at a new path or in place of a removed one.
