@@ -86,6 +86,9 @@ pub fn describe_status(status: &VolumeStatus) -> String {
             let _ =
                 writeln!(text, "{}:{}: computing checksums; some reads are not verified yet", brick.node, brick.path);
         }
+        for notice in &brick.notices {
+            let _ = writeln!(text, "{}:{}: {notice}", brick.node, brick.path);
+        }
         for damage in &brick.damage {
             let _ = writeln!(text, "{}:{}: damaged: {damage}", brick.node, brick.path);
         }

@@ -205,6 +205,7 @@ mod tests {
             damage: Vec::new(),
             mending: false,
             building_checksums: false,
+            notices: Vec::new(),
             heal_sent_bytes: 0,
             left,
         };

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// The newest version of these forms. An older `brickctl` refuses unknown fields, so a field that is added to an existing reply
 /// must be removed for it in `server/src/manager/admin_versions.rs`.
-pub const ADMIN_VERSION: u32 = 4;
+pub const ADMIN_VERSION: u32 = 5;
 
 /// How long after its first try a client begins to send a change again whose answer was lost. The cluster remembers
 /// commands for longer.

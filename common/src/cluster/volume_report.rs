@@ -118,6 +118,9 @@ pub struct BrickReport {
     pub full: bool,
     /// What was found damaged, by gfid and path.
     pub damage: Vec<String>,
+    /// What an operator may want to know, although it needs no action. Since admin version 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
     /// It is being looked through for what a loss of power left; it is served meanwhile.
     pub mending: bool,
     /// Checksums are being computed for its existing data. Since admin version 3.

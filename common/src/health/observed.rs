@@ -147,6 +147,9 @@ pub struct BrickStatus {
     /// Faults of its set. Several replicas may report the same.
     #[serde(default)]
     pub set_faults: Vec<Fault>,
+    /// Lines for `volume status` that do not make the volume unhealthy.
+    #[serde(default)]
+    pub notices: Vec<String>,
     /// Its checksums, if it is open and has them.
     #[serde(default)]
     pub ledger: Option<LedgerStatus>,
@@ -202,6 +205,7 @@ impl BrickStatus {
             readiness: None,
             faults: Vec::new(),
             set_faults: Vec::new(),
+            notices: Vec::new(),
             ledger: None,
             marks: Vec::new(),
             unverified: Vec::new(),

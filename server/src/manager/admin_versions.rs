@@ -6,6 +6,9 @@ use brickfs_common::snapshot::schedule::Period;
 
 /// Removes from a reply what was added after `version`.
 pub fn downgrade(result: &mut AdminResult, version: u32) {
+    if version < 5 {
+        remove_version_5(result);
+    }
     if version < 4 {
         remove_version_4(result);
     }
@@ -14,6 +17,12 @@ pub fn downgrade(result: &mut AdminResult, version: u32) {
     }
     if version < 2 {
         remove_version_2(result);
+    }
+}
+
+fn remove_version_5(result: &mut AdminResult) {
+    if let AdminResult::Status(status) = result {
+        status.bricks.iter_mut().for_each(|brick| brick.notices.clear());
     }
 }
 

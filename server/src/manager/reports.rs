@@ -210,6 +210,7 @@ pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<Vol
                 full: status.is_some_and(|status| status.is_full),
                 damage: status.into_iter().flat_map(|status| status.damage.clone()).chain(ranges).collect(),
                 building_checksums: status.and_then(|status| status.ledger.as_ref()).is_some_and(|it| it.building),
+                notices: status.map(|status| status.notices.clone()).unwrap_or_default(),
                 mending: status.is_some_and(|status| status.is_mending),
                 heal_sent_bytes: status.map_or(0, |status| status.heal_sent_bytes),
                 left: volume.backlog(set.primary, member.brick),
