@@ -408,7 +408,7 @@ fn open_member(
     engine.disk().log_flusher()().map_err(open_error)?;
     machine.restore_checkpoint(checkpoint);
     outage_file::restore(&dot_dir, &mut machine);
-    machine.resume_history(history, reading.flushed());
+    machine.resume_history(history, reading.bound_after_loss(engine.disk().has_cluster_9()));
     let found =
         Found { stored, recent, last, flushed_at, lost_at, overwrites, trail, older, torn, granted, note, process };
     engine.start_replica(Replica::new(me, machine, history_file, around, found), cut_write);

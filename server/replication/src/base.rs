@@ -152,6 +152,7 @@ impl Base {
             is_cut: report.is_cut || self.map.fresh.contains(&self.me),
             is_older_copy: self.is_older_copy(),
             primary_barrier: self.history.barrier_of(self.map.primary, &self.map),
+            primary_synced: self.history.synced_of(self.map.primary, &self.map),
             ..report
         }
     }

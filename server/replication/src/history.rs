@@ -12,7 +12,7 @@
 //! ```
 //!
 //! A snapshot of a running node looks like a power loss, which may legitimately take acknowledged effects. It cannot take a
-//! barrier, so replicas also tell each other their last durable barrier, and report it back.
+//! barrier, or the mark that a sync has made durable in the log. So replicas tell each other both, and report them back.
 
 use super::message::Report;
 use super::position::Position;
@@ -28,6 +28,13 @@ pub enum Bound {
     LogEnd(Position),
     /// It had lost power, and this was its last barrier.
     Barrier(Position),
+    /// The same from cluster version 9.
+    PowerLoss {
+        /// Its last barrier.
+        barrier: Position,
+        /// The highest position that had survived in its log.
+        logged: Position,
+    },
 }
 
 /// Whether the history has to be written to the disk.
@@ -50,10 +57,26 @@ pub struct History {
     /// The bound of all other peers. A restored node's map may not list them yet.
     default_bound: Option<Bound>,
     /// Each peer's incarnation and last durable barrier.
-    barriers: BTreeMap<BrickId, (u64, Position)>,
+    barriers: Announced,
     is_diverged: bool,
+    /// Each peer's incarnation and last synced mark. The padding of an older file decodes as an empty map.
+    synced: Announced,
     #[serde(skip)]
     unsaved: Unsaved,
+}
+
+type Announced = BTreeMap<BrickId, (u64, Position)>;
+
+/// Returns whether the announcement is new.
+fn note(announced: &mut Announced, peer: BrickId, value: (u64, Position), map: &SetMap) -> bool {
+    let is_new = announced.insert(peer, value) != Some(value);
+    announced.retain(|brick, _| map.member(*brick).is_some());
+    is_new
+}
+
+fn position_of(announced: &Announced, peer: BrickId, map: &SetMap) -> Position {
+    let known = announced.get(&peer).zip(map.member(peer));
+    known.filter(|(known, member)| known.0 == member.incarnation).map(|(known, _)| known.1).unwrap_or_default()
 }
 
 impl History {
@@ -94,12 +117,15 @@ impl History {
         self.bound(peer).is_some_and(|bound| match bound {
             Bound::LogEnd(end) => end < report.last_acked.max(report.primary_barrier),
             Bound::Barrier(barrier) => barrier < report.primary_barrier,
+            Bound::PowerLoss { barrier, logged } => barrier < report.primary_barrier || logged < report.primary_synced,
         })
     }
 
     /// Whether this replica had not reached a position when it lost contact with a peer.
     pub(super) fn ended_before(&self, peer: BrickId, position: Position) -> bool {
-        matches!(self.bound(peer), Some(Bound::LogEnd(end) | Bound::Barrier(end)) if end < position)
+        self.bound(peer).is_some_and(|bound| match bound {
+            Bound::LogEnd(end) | Bound::Barrier(end) | Bound::PowerLoss { barrier: end, .. } => end < position,
+        })
     }
 
     /// This primary has accepted a peer's report.
@@ -120,16 +146,25 @@ impl History {
     }
 
     pub(super) fn note_barrier(&mut self, peer: BrickId, incarnation: u64, barrier: Position, map: &SetMap) {
-        if self.barriers.insert(peer, (incarnation, barrier)) != Some((incarnation, barrier)) {
-            self.barriers.retain(|brick, _| map.member(*brick).is_some());
+        if note(&mut self.barriers, peer, (incarnation, barrier), map) {
+            self.changed(Unsaved::Write);
+        }
+    }
+
+    pub(super) fn note_synced(&mut self, peer: BrickId, incarnation: u64, mark: Position, map: &SetMap) {
+        if note(&mut self.synced, peer, (incarnation, mark), map) {
             self.changed(Unsaved::Write);
         }
     }
 
     /// The last barrier that a peer's current disk is known to have made durable.
     pub(super) fn barrier_of(&self, peer: BrickId, map: &SetMap) -> Position {
-        let known = self.barriers.get(&peer).zip(map.member(peer));
-        known.filter(|(known, member)| known.0 == member.incarnation).map(|(known, _)| known.1).unwrap_or_default()
+        position_of(&self.barriers, peer, map)
+    }
+
+    /// The last mark that it is known to have synced.
+    pub(super) fn synced_of(&self, peer: BrickId, map: &SetMap) -> Position {
+        position_of(&self.synced, peer, map)
     }
 
     /// Whether this replica has acknowledged changes that its set has lost. It then refuses to be healed.

@@ -325,6 +325,7 @@ impl Journal {
             last_acked: self.last_acked,
             primary_barrier: Position::default(),
             checkpoint: None,
+            primary_synced: Position::default(),
         }
     }
 }

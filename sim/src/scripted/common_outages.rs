@@ -138,14 +138,15 @@ fn reset_set(stage: &Stage, from: usize) {
 
 #[test] // R7
 fn a_restored_node_that_restarts_does_not_overwrite_the_newer_replica() {
-    for looks_like_power_loss in [false, true] {
+    for (looks_like_power_loss, age_ms) in [(false, 13_000), (true, 13_000), (true, 300)] {
         play_unchecked(volume(1, 2), |stage| {
             stage.run_flushes(true);
             let (file, disks) = (stage.create((ROOT, "file")), &stage.cluster.nodes[0].disks);
             stage.run(write_sync(file, 0, b"old"));
             let restore = disks.lock().snapshot();
             stage.run(write_sync(file, 0, b"new"));
-            stage.sleep(13_000);
+            stage.run(fsync(file));
+            stage.sleep(age_ms);
             stage.kill(1);
             stage.until(|| stage.in_sync(0) == [0]);
             stage.kill(0);

@@ -11,6 +11,7 @@
 //! performs the actions in order and decides nothing new before they are done, and calls `tick` at least every
 //! `RENEW_MS`.
 
+mod announcements;
 mod heals;
 mod reads;
 
@@ -40,9 +41,6 @@ use brickfs_common::membership::transition::SetChange;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-/// How often a replica announces its last barrier.
-const ANNOUNCE_MS: u64 = 2_000;
 
 /// What a process knows when it starts.
 #[derive(Debug)]
@@ -76,6 +74,8 @@ pub struct Member {
     copying: BTreeSet<BrickId>,
     /// When it next announces its barrier. `None` if the driver keeps no history.
     announce_at_ms: Option<u64>,
+    /// The last mark that a sync of this process has made durable.
+    synced_mark: Position,
 }
 
 impl Member {
@@ -111,14 +111,15 @@ impl Member {
             disks: BTreeMap::new(),
             copying: BTreeSet::new(),
             announce_at_ms: None,
+            synced_mark: Position::default(),
         }
     }
 
-    /// Continues the stored history, before the first event. `barrier` is the newest one in the log.
-    pub fn resume_history(&mut self, mut history: History, barrier: Position) {
+    /// Continues the stored history, before the first event. `after_loss` is the bound if the log is not complete.
+    pub fn resume_history(&mut self, mut history: History, after_loss: Bound) {
         match self.base.journal.older_since() {
             Some(_) => history.clear_bounds(),
-            None => history.bound_all(claimed_end(&self.base.report()).map_or(Bound::Barrier(barrier), Bound::LogEnd)),
+            None => history.bound_all(claimed_end(&self.base.report()).map_or(after_loss, Bound::LogEnd)),
         }
         if self.base.is_in_sync() {
             history.set_diverged(false);
@@ -244,6 +245,9 @@ impl Member {
             Message::Barrier { incarnation, flushed } => {
                 self.base.history.note_barrier(from, incarnation, flushed, &self.base.map);
             }
+            Message::SyncedMark { incarnation, mark } => {
+                self.base.history.note_synced(from, incarnation, mark, &self.base.map);
+            }
             Message::Diverged(stream) => {
                 self.base.history.set_diverged(stream == self.stream().begun() && !self.base.is_in_sync());
             }
@@ -310,21 +314,6 @@ impl Member {
         (stream.id == *id && stream.stage == Stage::Asking).then_some((*id, report))
     }
 
-    /// Tells the in-sync peers the last durable barrier. A peer that it has not met must keep the one that it knows.
-    fn announce_barrier(&mut self, now_ms: u64) {
-        if self.announce_at_ms.is_none_or(|at_ms| now_ms < at_ms) {
-            return;
-        }
-        self.announce_at_ms = Some(now_ms + ANNOUNCE_MS);
-        let (map, flushed) = (self.base.map.clone(), self.base.journal.flushed());
-        let Some(own) = map.member(self.base.me) else { return };
-        for peer in map.in_sync.iter().filter(|peer| **peer != own.brick) {
-            if self.base.history.has_met(*peer) {
-                self.base.send(*peer, Message::Barrier { incarnation: own.incarnation, flushed });
-            }
-        }
-    }
-
     /// Time has passed.
     pub fn tick(&mut self, now_ms: u64) {
         if let Some(primary) = &mut self.primary {
@@ -332,7 +321,7 @@ impl Member {
         }
         self.base.journal.tick(self.primary.as_ref().map_or(&BTreeMap::new(), |primary| &primary.waiting));
         self.leave_after_power_loss();
-        self.announce_barrier(now_ms);
+        self.announce(now_ms);
         let may_catch_up = !self.base.has_failed && !self.base.history.is_diverged();
         if self.base.map.standing(self.base.me) == Some(Standing::Out) && may_catch_up {
             self.base.send(self.base.map.primary, Message::Here);

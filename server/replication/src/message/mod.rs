@@ -118,6 +118,9 @@ pub struct Report {
     /// How far an interrupted full heal has come. Release 0.3.0 ends the message before this field.
     #[serde(deserialize_with = "default_unless_sent")]
     pub checkpoint: Option<Box<Checkpoint>>,
+    /// The last synced mark that the primary has announced to it (`history`). Release 0.4.0 ends the message before this field.
+    #[serde(deserialize_with = "default_unless_sent")]
+    pub primary_synced: Position,
 }
 
 fn default_unless_sent<'de, D: serde::Deserializer<'de>, T: Deserialize<'de> + Default>(
@@ -390,4 +393,11 @@ pub enum Message {
     Differed,
     /// A backup's disk is behind with its writes, or has caught up.
     Pace(Option<Pace>),
+    /// A replica announces the last mark that a sync has made durable in its log (`history`).
+    SyncedMark {
+        /// The replica's disk.
+        incarnation: u64,
+        /// The mark.
+        mark: Position,
+    },
 }

@@ -1,7 +1,7 @@
 //! A replica that returns to a snapshot of its whole node never heals a newer one (R7).
 
 use super::set::{A, B, P, Set};
-use crate::history::History;
+use crate::history::{Bound, History};
 use crate::journal::Journal;
 use crate::position::Position;
 use crate::rollback::Rollback;
@@ -22,7 +22,7 @@ fn without_power((journal, history): Disk) -> Disk {
 fn boot(set: &mut Set, brick: BrickId, (journal, history): Disk) {
     let barrier = journal.flushed();
     set.start(brick, set.now_ms, journal);
-    set.member(brick).resume_history(history, barrier);
+    set.member(brick).resume_history(history, Bound::Barrier(barrier));
     set.pass(5_000);
 }
 

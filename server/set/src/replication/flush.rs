@@ -118,7 +118,10 @@ fn begin_sync<S: Shard>(shard: &S, engine: &mut SetEngine, batch: Batch) {
         let Some(replica) = engine.replica_mut() else { return };
         replica.syncs.end(&batch);
         match synced {
-            Ok(()) => batch.asked.iter().for_each(|asked| replica.member.synced(replica.now_ms(), *asked)),
+            Ok(()) => {
+                replica.member.note_synced_mark(mark.unwrap_or_default());
+                batch.asked.iter().for_each(|asked| replica.member.synced(replica.now_ms(), *asked));
+            }
             Err(error) => engine.fail_flush(error),
         }
         begin_syncs(shard, engine);

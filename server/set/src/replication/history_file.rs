@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn the_format_is_stable_and_a_damaged_file_is_ignored() {
         let stored = [&[1][..], &[7; 16], &[1, 0, 2, 9], &[1, 1, 2, 5], &[1], &[7; 16], &[3, 2, 4], &[1]].concat();
-        let history: History = postcard::from_bytes(&stored).unwrap();
+        let history: History = postcard::from_bytes(&[&stored[..], &[0; 8]].concat()).unwrap();
         assert!(history.is_diverged());
         let mut bytes = encode(&history).unwrap();
         assert_eq!((bytes.len(), &bytes[5..5 + stored.len()]), (FILE_BYTES, &stored[..]));

@@ -9,6 +9,7 @@ use brickfs_records::effect::{Effect, Note, Step};
 use brickfs_records::keys::keys_of;
 use brickfs_records::stripe_record::STRIPE_XATTR;
 use brickfs_replication::change_index::ChangeIndex;
+use brickfs_replication::history::Bound;
 use brickfs_replication::journal::{Journal, Omitted};
 use brickfs_replication::key::Key;
 use brickfs_replication::message::Did;
@@ -184,6 +185,14 @@ impl LogReading {
     /// The highest position of the log.
     pub fn last(&self) -> Position {
         self.records.iter().map(|record| record.position).max().unwrap_or_default().max(self.turned)
+    }
+
+    /// How far the replica had come, if it has lost power.
+    pub fn bound_after_loss(&self, has_cluster_9: bool) -> Bound {
+        match has_cluster_9 {
+            true => Bound::PowerLoss { barrier: self.flushed, logged: self.last().max(self.mark) },
+            false => Bound::Barrier(self.flushed),
+        }
     }
 
     /// The effects that count, with their results, and those above the mark with their keys.

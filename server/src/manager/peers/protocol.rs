@@ -53,6 +53,7 @@ pub fn version_of_message(message: &Message) -> u32 {
         Message::ToMember(_, ToMember::Offer { .. } | ToMember::ListPage { .. } | ToMember::Checkpoint(_)) => 4,
         Message::ToPrimary(_, ToPrimary::Matched { .. } | ToPrimary::Page(_)) => 4,
         Message::Pace(_) => 4,
+        Message::SyncedMark { .. } => 5,
         Message::ToMember(_, ToMember::Repair { .. }) | Message::Damaged(_) | Message::Differed => 3,
         Message::ToMember(..) | Message::ToPrimary(..) | Message::Request(_) | Message::Grant(_) | Message::Here => 1,
         Message::Disk(_) | Message::RolledBack(_) => 2,
