@@ -91,7 +91,7 @@ causes! {
     UnreadableFiles, "unreadable-files", Damaged,
         "bring back any absent replica; otherwise delete or replace the files that 'brickctl volume status VOLUME' lists";
     FilesSetAside, "files-set-aside", Degraded,
-        "copy what you need from .brickfs/aside on that brick to a mount, then empty that directory";
+        "copy what you need from .brickfs/aside/lost on that brick to a mount, then delete that directory";
     UnsafeFileSystem, "unsafe-file-system", Degraded,
         "change that setting, or move the brick to another file system with 'brickctl volume replace-brick'";
     LedgerFailed, "ledger-failed", Degraded, "check dmesg and the free space; the checksums are then rebuilt automatically";

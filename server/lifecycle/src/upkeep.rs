@@ -10,7 +10,7 @@ use brickfs_common::ids::NodeId;
 use brickfs_common::snapshot::split_name;
 use brickfs_common::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4, CLUSTER_VERSION_0_5};
 use brickfs_jobs::Budget;
-use brickfs_set::replication::{disks, driver, durability, pacing};
+use brickfs_set::replication::{disks, driver, durability, pacing, set_aside};
 use brickfs_store::format::note_layout;
 use brickfs_volume::quotas::surveys;
 use brickfs_volume::recovery::pending_scan;
@@ -46,6 +46,7 @@ pub fn tick_replicas(volume: &Volume) {
     let is_snapshot = split_name(&volume.lock().map.name).1.is_some();
     if !is_snapshot {
         volume.lock().bricks().for_each(disks::watch);
+        volume.lock().bricks().for_each(|engine| set_aside::tick(volume, engine));
     }
     volume.lock().bricks().for_each(pacing::tick);
     if volume.world().cluster_version() >= CLUSTER_VERSION_0_3 {

@@ -272,7 +272,8 @@ impl HealPlan {
                 self.add_replicas_objects(healed);
             }
             (HealStep::Copy(object @ Key::Object { .. }), _) => {
-                self.add_replicas_objects(healed);
+                // The contents of a directory that the heal has removed.
+                self.add(healed.iter().filter(|key| matches!(key, Key::Object { .. }) && *key != object));
                 self.dirty.remove(object);
                 self.full.iter_mut().for_each(FullHeal::count_object);
                 self.add_missing(healed.iter().filter(|key| matches!(key, Key::Data { .. })));

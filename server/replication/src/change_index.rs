@@ -18,6 +18,7 @@
 use super::key::Key;
 use super::noted::{Noted, ROW_BYTES};
 use super::position::Position;
+use brickfs_common::ids::Gfid;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -225,6 +226,17 @@ impl ChangeIndex {
         (mark >= self.floor).then(|| changed.map(|(noted, _)| noted.key()))
     }
 
+    /// The last change of exactly this key, if the index still has its row.
+    pub fn last_change(&self, key: &Key) -> Option<Position> {
+        self.rows.get(&Noted::of(key)?).copied()
+    }
+
+    /// The last change of any data of a file.
+    pub fn last_data_change(&self, gfid: Gfid) -> Option<Position> {
+        let bound = |end| Noted::Range { gfid, end, count: 0 };
+        self.rows.range(bound(0)..bound(u64::MAX)).map(|(_, position)| *position).max()
+    }
+
     /// One in `stride` of the keys that changed after `mark`.
     pub fn sample_since(&self, mark: Position, stride: usize) -> impl Iterator<Item = Key> + '_ {
         self.rows.iter().filter(move |(_, position)| **position > mark).step_by(stride).map(|(noted, _)| noted.key())
@@ -301,7 +313,6 @@ mod tests {
     use super::*;
     use crate::key::{KeySet, TO_END};
     use crate::progress::Left;
-    use brickfs_common::ids::Gfid;
     use proptest::prelude::*;
 
     const F: Gfid = Gfid([1; 16]);

@@ -12,6 +12,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
 
+pub mod absence;
 pub mod adopt;
 pub mod backup;
 pub mod base;

@@ -2,10 +2,12 @@
 
 use super::checksums::Checksums;
 use super::files::OpenFile;
+use crate::aside::Aside;
 use crate::fs::File;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_replication::absence::LocalFile;
 use brickfs_replication::heal::portion::{Digests, Inside};
 use brickfs_replication::heal::read_check::FileSeen;
 use brickfs_replication::heal::verdict::KeyState;
@@ -57,6 +59,10 @@ pub trait HealStore {
     fn lacks_object(&mut self, gfid: &Gfid) -> bool;
     /// Whether an object is here with a readable record, and is no placeholder.
     fn has_object(&mut self, gfid: &Gfid) -> bool;
+    /// Describes a file or symbolic link that a heal is about to remove. `None` if nobody could want it back.
+    fn file_worth_keeping(&mut self, gfid: &Gfid) -> Option<LocalFile>;
+    /// The files that heals have set aside.
+    fn aside(&self) -> &Arc<Aside>;
     /// What a heal uses without the lock. This does not use the disk.
     fn heal_reader(&self) -> Box<dyn HealReader>;
     /// Whether a state is that of a non-empty file of which this store has no data.

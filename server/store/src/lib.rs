@@ -7,6 +7,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
 
 pub mod adopt;
+pub mod aside;
 pub mod checksums;
 pub mod condition;
 mod feed;

@@ -2,10 +2,12 @@
 
 use super::BrickStore;
 use super::files::{DataFile, ShortWrite};
+use crate::aside::Room;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_records::effect::{Effect, Stamp, Step};
+use brickfs_replication::absence::Doubt;
 use brickfs_replication::key::Key;
 use std::ops::Range;
 use std::sync::Arc;
@@ -41,6 +43,8 @@ pub trait WritableStore: BrickStore {
     fn repair_data(&mut self, gfid: &Gfid, range: Range<u64>, data: &[u8]) -> Result<u64, Errno>;
     /// Makes a key equal to the state that another replica has read. Idempotent.
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno>;
+    /// Moves a file out of the volume and into `.brickfs/aside`. Beyond the limits it deletes the file, and records that.
+    fn set_aside(&mut self, gfid: &Gfid, doubt: Doubt, room: Room) -> Result<(), Errno>;
     /// Removes names before others are put in their place. The objects stay.
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno>;
 }

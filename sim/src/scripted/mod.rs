@@ -31,6 +31,7 @@ mod resumed_jobs;
 mod retried_writes;
 mod sabotage;
 mod scrubs;
+mod set_aside;
 mod snapshots;
 mod support;
 mod syncs;

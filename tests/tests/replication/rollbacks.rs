@@ -98,3 +98,29 @@ fn a_restored_replica_that_went_on_alone_does_not_overwrite_the_newer_one() {
         nothing_is_lost(&safe)
     });
 }
+
+#[test]
+fn a_file_that_the_primary_has_lost_is_set_aside_and_can_be_copied_back() {
+    case(MOUNT, |case| {
+        let mut safe = Copies::start(case, 1, 2)?;
+        on_mount(&safe, WRITE, "old")?;
+        safe.nodes.kill(2)?;
+        on_mount(&safe, r#"cd "$1" && mv old-1 renamed && rm old-2"#, "alone")?;
+        safe.nodes.kill(1)?;
+        shell(r#"find "$1" -samefile "$1/renamed" -delete"#, &[&safe.members(0)[0].1])?.ok()?;
+        start(&mut safe, &[1, 2])?;
+        let lost = safe.members(0)[1].1.join(".brickfs/aside/lost");
+        eventually_ok("the file is reported", HEALTHY_TIMEOUT, || {
+            let status = safe.status(3)?;
+            ensure!(status.to_string().contains("files-set-aside") && lost.join("by-path").exists(), "{status:#}");
+            Ok(())
+        })?;
+        let mount = safe.mount(3, "recovery")?;
+        let recover = r#"cp -a "$1" "$2/recovered" && rm -r "$1" && cd "$2/recovered" && grep -r ."#;
+        let recovered = shell(recover, &[&lost, &mount.path()])?.ok()?;
+        ensure!(recovered == "by-path/old-1:old\n", "{recovered:?}");
+        eventually_ok("the alarm ends", HEALTHY_TIMEOUT, || {
+            safe.nodes.brickctl(3, &["volume", "status", VOLUME, "--check"])?.ok().map(drop)
+        })
+    });
+}

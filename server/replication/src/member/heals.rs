@@ -1,13 +1,14 @@
 //! What the driver tells a member about the steps of a heal.
 
 use super::Member;
+use crate::absence::Absence;
 use crate::backup::answer;
 use crate::full_heal::{Checkpoint, Cursor, Limits, Page, Side};
 use crate::key::Key;
 use crate::message::{Action, Did, Stream, ToPrimary};
 use crate::position::Position;
 use crate::stream::MemberStream;
-use brickfs_common::ids::BrickId;
+use brickfs_common::ids::{BrickId, Gfid};
 
 impl Member {
     /// Whether this backup's heal has ended. It need not be in sync yet.
@@ -24,6 +25,14 @@ impl Member {
     /// The primary's state of a stream that is still current, which `Action::Heal` updates with what it has read.
     pub fn stream_to(&mut self, to: BrickId, stream: Stream) -> Option<&mut MemberStream> {
         self.primary.as_mut()?.streams.get_mut(&to).filter(|member| member.id == stream)
+    }
+
+    /// What this primary can tell a replica about an object that it lacks.
+    pub fn explain_absence(&self, to: BrickId, gfid: Gfid) -> Absence {
+        // A power loss can keep a deletion and lose its record. A comparison removes only what it has outvoted.
+        let is_outvoted = self.primary.as_ref().is_some_and(|primary| primary.differing.contains_key(&to));
+        let knows_all = !self.base.journal.lost_power() && !is_outvoted;
+        Absence::of(&self.base.journal.index, gfid, knows_all.then(|| self.base.acked().floor))
     }
 
     /// The current stream to a replica.

@@ -1,13 +1,14 @@
 //! Performs the steps of a heal on the brick: the primary reads a key, and the replica takes it over or takes names out.
 //! `brickfs_replication::lost_removals` explains the additional keys that they exchange after a power loss.
 
-use super::Replica;
+use super::{Replica, set_aside};
 use crate::{Repair, SetEngine};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::replicate::position::Position;
 use brickfs_records::effect::Note;
+use brickfs_replication::absence::Absence;
 use brickfs_replication::key::{Key, TO_END};
 use brickfs_replication::message::{MemberOutcome, Message, Offer, Stream, ToMember, ToPrimary};
 use brickfs_replication::stream::MemberStream;
@@ -17,7 +18,7 @@ use bytes::Bytes;
 /// Most bytes of data that are healed at once.
 pub const HEAL_BYTES_MAX: usize = 1 << 20;
 /// Most names of one directory in a replica's answer. Even the longest fit into one frame.
-const ANSWERED_NAMES_MAX: usize = 1 << 19;
+pub(super) const ANSWERED_NAMES_MAX: usize = 1 << 19;
 
 /// One step of a heal.
 #[derive(Clone, Copy)]
@@ -33,7 +34,7 @@ fn all_data(gfid: Gfid) -> Key {
 }
 
 /// The names and claims that this brick has in a directory.
-fn names_in(store: &mut dyn BrickStore, parent: Gfid) -> Result<Vec<Key>, Errno> {
+pub(super) fn names_in(store: &mut dyn BrickStore, parent: Gfid) -> Result<Vec<Key>, Errno> {
     let names = store.scan_names(&parent)?.into_iter().chain(store.claimed_names(&parent)?);
     Ok(names.map(|name| Key::Entry { parent, name }).collect())
 }
@@ -151,8 +152,14 @@ fn add_own_names(engine: &mut SetEngine, heal: Heal, directory: Gfid) -> Result<
     Ok(())
 }
 
-/// On the replica: makes a key equal to the primary's state.
-pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) -> Result<(), Errno> {
+/// On the replica: makes a key equal to the primary's state. `absence` says why the primary lacks an object.
+pub fn take_over(
+    engine: &mut SetEngine,
+    heal: Heal,
+    key: &Key,
+    content: &[u8],
+    absence: Option<Absence>,
+) -> Result<(), Errno> {
     let Heal { peer, stream, position } = heal;
     if let Key::Entry { parent, .. } = key
         && let Some((named, _)) = engine.store.object_in(content)
@@ -168,6 +175,7 @@ pub fn take_over(engine: &mut SetEngine, heal: Heal, key: &Key, content: &[u8]) 
     engine.note_position(position);
     let taken = requested_names(engine.store(), key, content).and_then(|names| {
         answered.extend(names);
+        answered.extend(set_aside::before_removal(engine, key, absence)?);
         engine.store.take_over(key, content)
     });
     if let Err(error) = taken {

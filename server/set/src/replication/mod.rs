@@ -16,6 +16,7 @@
 //! | `failure`, `disks`, `status` | failed and full disks, and what is reported about them |
 //! | `pacing` | slows writers down to the slowest disk |
 //! | `heal`, `catch_up`, `key_listing` | catching up |
+//! | `set_aside` | keeps the files that a heal removes without proof of their deletion |
 //! | `inspect`, `ordered_query`, `read_check` | comparing replicas for `volume heal`, for moves and before reads |
 //! | `repair` | replaces data that fails its checksum |
 //! | `conflicts` | effects that meet an edit which was made directly on a brick |
@@ -58,6 +59,7 @@ pub mod repair;
 pub mod replies;
 pub(super) mod resend;
 pub mod rules;
+pub mod set_aside;
 pub mod shard;
 mod single;
 pub mod status;

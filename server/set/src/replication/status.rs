@@ -1,6 +1,6 @@
 //! The condition of an open brick: for `volume status`, and for the checks that take a brick out of service.
 
-use super::{Replica, disks};
+use super::{Replica, disks, set_aside};
 use crate::SetEngine;
 use crate::admission::space::reserve_percent;
 use crate::transactions::scan_record;
@@ -32,6 +32,7 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
         error: older,
         ..named
     };
+    set_aside::describe(engine, &mut status);
     let failures = &engine.replication.failures;
     // Another replica serves the files of one that has left its set.
     let read_error = failures.read.0.get().filter(|_| !(engine.has_failed() && engine.has_successor()));

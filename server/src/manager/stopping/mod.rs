@@ -50,7 +50,7 @@ fn condition_of(status: &BrickStatus) -> Condition {
     Condition {
         is_intact: status.online && status.error.is_none(),
         is_damaged: !status.damage.is_empty()
-            || status.faults.iter().any(|fault| fault.cause != Cause::UnsafeFileSystem),
+            || status.faults.iter().any(|fault| !matches!(fault.cause, Cause::UnsafeFileSystem | Cause::FilesSetAside)),
         knows_differences: status.set_faults.iter().any(|fault| fault.cause == Cause::ReplicasDiffer),
         is_recovering: status.is_mending,
         behind: status.left.iter().map(|(brick, _)| *brick).collect(),

@@ -8,6 +8,7 @@ use super::freeing::unlink_last;
 use super::{
     PosixStore, ReadError, dir_handle_path, errno, handle_path, own_names, proc_path, read_meta, records, redo, tracked,
 };
+use crate::aside::Room;
 use crate::files::FileStore as _;
 use crate::fs::{self, Stat};
 use crate::posix::parts;
@@ -18,6 +19,7 @@ use brickfs_common::ids::{Gfid, TxId};
 use brickfs_records::effect::{Claim, Commitment, Effect, Stamp, Step};
 use brickfs_records::handover::{Image, PieceReader};
 use brickfs_records::meta::{HAS_DEFAULT_ACL, META_XATTR, Meta};
+use brickfs_replication::absence::Doubt;
 use brickfs_replication::key::Key;
 use rustix::fs::{Mode, OFlags};
 use std::sync::Arc;
@@ -65,6 +67,7 @@ impl WritableStore for PosixStore {
         self.doubt_usage();
         let dir = self.dir(parent)?;
         self.make_bucket(gfid)?;
+        self.aside.release(gfid, &dir, name).map_err(errno)?;
         let link = || fs::linkat(&dir, name, &self.handles, handle_path(gfid));
         apply::unless(self.checksums.relink(gfid, link), rustix::io::Errno::EXIST)
     }
@@ -106,6 +109,11 @@ impl WritableStore for PosixStore {
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
         self.expect_heal(key, content);
         self.heal_step(|store| copies::take_over(store, key, content))
+    }
+
+    fn set_aside(&mut self, gfid: &Gfid, doubt: Doubt, room: Room) -> Result<(), Errno> {
+        self.expect_heal(&Key::Object { gfid: *gfid }, &[]);
+        copies::keeping::keep(self, gfid, doubt, room)
     }
 
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {

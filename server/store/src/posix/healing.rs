@@ -3,6 +3,7 @@
 use super::PosixStore;
 use super::copies::look::{self, Looker};
 use super::copies::{self, digest, walk};
+use crate::aside::Aside;
 use crate::checksums::Checksums;
 use crate::files::{FileStore as _, OpenFile};
 use crate::fs::File;
@@ -10,6 +11,7 @@ use crate::heal::{HealReader, HealStore, OpenDir, Scan, Scanner};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_replication::absence::LocalFile;
 use brickfs_replication::heal::portion::{Digests, Inside};
 use brickfs_replication::heal::read_check::FileSeen;
 use brickfs_replication::heal::verdict::KeyState;
@@ -50,6 +52,14 @@ impl HealStore for PosixStore {
 
     fn has_object(&mut self, gfid: &Gfid) -> bool {
         copies::has_object(self, gfid)
+    }
+
+    fn file_worth_keeping(&mut self, gfid: &Gfid) -> Option<LocalFile> {
+        copies::keeping::worth_keeping(self, gfid)
+    }
+
+    fn aside(&self) -> &Arc<Aside> {
+        &self.aside
     }
 
     fn heal_reader(&self) -> Box<dyn HealReader> {

@@ -65,6 +65,7 @@ mod writeback;
 
 use super::fs::proc_path;
 use super::{BrickStore, NameReader, checksums};
+use crate::aside::Aside;
 use crate::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_cluster_9, has_compact_meta, has_stripes};
 use crate::fs::{self, File};
 use crate::gfids::GfidSource;
@@ -123,6 +124,7 @@ pub struct PosixStore {
     /// The limits of that file system.
     pub limits: FsLimits,
     ballast: ballast::Ballast,
+    aside: Arc<Aside>,
     btrfs: Option<Arc<btrfs_space::BtrfsSpace>>,
     /// The brick's format allows the compact form of object metadata.
     has_compact_meta: bool,
@@ -247,6 +249,7 @@ impl PosixStore {
             limits: fs_limits::probe(&dot).map_err(errno)?,
             log: ballast.protect(log),
             ballast,
+            aside: Aside::open(dot.clone()),
             btrfs,
             has_compact_meta: has_compact_meta(path),
             upgrade: upgrade::Upgrade::new(has_cluster_7(path)),

@@ -4,6 +4,7 @@
 //! later primary it has to know what other replicas have missed (R9).
 
 use super::super::heal::{self, HEAL_BYTES_MAX, Heal};
+use super::super::set_aside;
 use super::reads::Hashing;
 use crate::SetEngine;
 use brickfs_common::attr::Kind;
@@ -24,6 +25,7 @@ pub fn send_or_offer(engine: &mut SetEngine, heal: Heal, key: &Key) -> Option<Ha
     let Heal { peer, stream, position } = heal;
     let (key, content) =
         heal::read(engine, heal, key).map_err(|error| heal::fail_read(engine, heal, key, error)).ok()?;
+    let content = set_aside::explain(engine, peer, &key, content);
     let replica = engine.replica_mut()?;
     let offers = replica.member.offers_first((stream, peer), position, content.len() <= SMALL_BYTES.get());
     replica.member.heal_sent(replica.now_ms(), (stream, peer), position, Some(&key));

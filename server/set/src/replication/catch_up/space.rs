@@ -2,6 +2,7 @@
 //! brick would otherwise need room for both.
 
 use super::super::heal::{self, Heal};
+use super::super::set_aside;
 use super::super::shard::Shard;
 use crate::SetEngine;
 use brickfs_common::errno::Errno;
@@ -11,7 +12,8 @@ use brickfs_store::fs;
 /// Freeing more than this would hold the shard's lock for too long.
 const LARGE_BYTES: u64 = 64 << 20;
 
-/// As `heal::take_over`, and it empties a deleted file. If a later primary still has that file, it is created anew.
+/// As `heal::take_over`, and it empties a deleted file that was not set aside.
+/// If a later primary still has that file, it is created anew.
 pub fn take_over(
     shard: &impl Shard,
     engine: &mut SetEngine,
@@ -19,6 +21,7 @@ pub fn take_over(
     key: &Key,
     content: &[u8],
 ) -> Result<(), Errno> {
+    let (absence, content) = set_aside::detach(content);
     let is_full =
         engine.replica().is_some_and(|replica| !replica.is_in_sync() && replica.member.journal().is_full_copy());
     let deleted = match key {
@@ -27,7 +30,11 @@ pub fn take_over(
         }
         _ => None,
     };
-    heal::take_over(engine, heal, key, content)?;
+    let kept_before = engine.store.aside().files_taken();
+    heal::take_over(engine, heal, key, content, absence)?;
+    if engine.store.aside().files_taken() != kept_before {
+        return Ok(());
+    }
     let Some((_, file)) = deleted.filter(|(gfid, _)| engine.store.lacks_object(gfid)) else { return Ok(()) };
     // After a failure, the space is freed with the last name.
     if fs::fstat(&file).is_ok_and(|stat| (stat.st_size as u64) < LARGE_BYTES) {

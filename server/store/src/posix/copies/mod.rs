@@ -11,6 +11,7 @@
 //! - `offer`: the digests that spare a heal equal data;
 //! - `transfer`: copies the image of a snapshot to another brick;
 //! - `aside`: what a hand has put in the way;
+//! - `keeping`: files whose deletion the primary cannot prove;
 //! - `walk`: all keys, those that changed after a time, space;
 //! - `digest`, `look`: what members are compared by, key by key and portion by portion.
 //!
@@ -30,6 +31,7 @@ mod data;
 pub(super) mod digest;
 mod entry;
 pub(super) mod handover;
+pub(super) mod keeping;
 pub(crate) mod look;
 mod object;
 pub(super) mod offer;

@@ -329,6 +329,16 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
         return Err(Errno::EPROTO);
     }
     let Some(is_orphan) = file_is_orphan(store, gfid)? else { return place::drop_dir(store, gfid, keeps_claims) };
+    drop_file(store, gfid, is_orphan, unlink_last)
+}
+
+/// Forgets a file, whose handle `remove` takes away.
+pub(super) fn drop_file(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    is_orphan: bool,
+    remove: impl Fn(&File, &str) -> Result<(), Sys>,
+) -> Result<(), Errno> {
     settle_parked_links(store, gfid, &[])?;
     let path = match is_orphan {
         true => parts::orphan_path(store, gfid),
@@ -340,7 +350,7 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
     store.files.pop(gfid);
     store.metas.pop(gfid);
     let (dir, name) = if is_orphan { parts::orphan_place(store, gfid) } else { (&store.handles, handle_path(gfid)) };
-    store.checksums.delete(gfid, || unless(unlink_last(dir, &name), Sys::NOENT))?;
+    store.checksums.delete(gfid, || unless(remove(dir, &name), Sys::NOENT))?;
     store.orphaned.remove(gfid);
     Ok(())
 }

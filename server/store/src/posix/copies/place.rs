@@ -3,7 +3,7 @@
 //! (`heal_limbo`).
 
 use super::object::{self, ObjectState};
-use super::{GONE_XATTR, PosixStore, aside, check_place};
+use super::{GONE_XATTR, PosixStore, aside, check_place, keeping};
 use crate::fs::{self, File};
 use crate::posix::apply::{UTIME_OMIT, unless};
 use crate::posix::dirs::{limbo_gfid, read_meta_of_dir};
@@ -232,6 +232,7 @@ pub(super) fn dir_to_limbo(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Er
 }
 
 fn move_out(store: &mut PosixStore, gfid: &Gfid, parent: &File, physical: &[u8]) -> Result<(), Errno> {
+    keeping::note_name(store, gfid, parent, physical);
     let name = gfid.hex();
     store.seen.clear();
     fs::renameat(parent, physical, &store.limbo, name.as_str()).map_err(errno)?;
@@ -260,7 +261,10 @@ pub(super) fn take_out_physical(store: &mut PosixStore, dir: &File, name: &[u8])
         store.checksums.relink(&meta.gfid, link).map_err(errno)?;
     }
     store.seen.clear();
-    unless(fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)
+    keeping::note_name(store, &meta.gfid, dir, name);
+    unless(fs::unlinkat(dir, name, AtFlags::empty()), Sys::NOENT)?;
+    keeping::restore_path(store, &meta.gfid);
+    Ok(())
 }
 
 /// Everything that is in a directory which has no entry where its state counts.

@@ -9,6 +9,7 @@ use crate::posix::records::{read_claim, read_dir_handle};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_records::effect::{Claim, Effect};
 use brickfs_records::meta::{META_XATTR, Meta};
+use brickfs_replication::absence::Doubt;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The parent gfid that stands for `.brickfs/limbo`.
@@ -42,7 +43,7 @@ pub struct Fs {
     pub pending: Vec<String>,
     pub commits: Vec<String>,
     pub parked: Vec<String>,
-    /// Inodes without metadata, or with the gfid of another inode.
+    /// Inodes without metadata, or with the gfid of another inode, and files that were set aside as lost.
     pub strays: Vec<String>,
 }
 
@@ -137,8 +138,13 @@ impl Disks {
             Fs { pending: names("pending"), commits: names("commits"), parked: names("parked"), ..Fs::default() };
         self.read_object(&mut fs, None, (b"/", root));
         for (dir, parent) in [("limbo", Some(LIMBO)), ("parked", None), ("orphans", None), ("aside", None)] {
-            list(dir).for_each(|(name, inode)| self.read_object(&mut fs, parent, (name, *inode)));
+            // What a heal has set aside is no longer part of the volume.
+            let is_kept = |name: &[u8]| Doubt::ALL.iter().any(|doubt| doubt.name().as_bytes() == name);
+            list(dir)
+                .filter(|(name, _)| !is_kept(name))
+                .for_each(|(name, inode)| self.read_object(&mut fs, parent, (name, *inode)));
         }
+        fs.strays.extend(own("aside/lost").map(|_| "a heal has reported lost files".to_owned()));
         fs.orphans.extend(list("orphans").map(|(name, _)| gfid_in(name)));
         for (name, inode) in list("handles").flat_map(below).flat_map(below) {
             if name.ends_with(b".d") {

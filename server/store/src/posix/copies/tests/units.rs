@@ -390,3 +390,16 @@ fn a_directory_that_was_healed_into_a_parked_one_is_found_after_a_restart() {
     assert!(b.path.join("d/inner").is_dir());
     assert_eq!(std::fs::read_dir(b.path.join(".brickfs/limbo")).unwrap().count(), 0, "it exists twice");
 }
+
+#[test]
+fn a_file_that_was_set_aside_and_returns_by_its_name_has_no_additional_link() {
+    let (mut brick, gfid) = (brick(), Gfid([0x77; 16]));
+    apply(&mut brick, 9, vec![make(place(Gfid::ROOT, "kept"), gfid, Kind::File)]);
+    let space = crate::Space { total_bytes: 1 << 30, available_bytes: 1 << 30, ..Default::default() };
+    let room = crate::aside::Room::of(&space, space.free(0, true));
+    brick.store.set_aside(&gfid, brickfs_replication::absence::Doubt::Lost, room).unwrap();
+    brick.reopen();
+    assert!(brick.store.lacks_object(&gfid) && !brick.store.aside().is_empty());
+    brick.store.heal_file_handle(&gfid, &Gfid::ROOT, b"kept").unwrap();
+    assert_eq!(brick.store.link_count(&gfid), Ok(1));
+}
