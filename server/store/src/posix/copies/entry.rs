@@ -38,6 +38,7 @@ pub(super) fn take_entry(store: &mut PosixStore, parent: &Gfid, name: &[u8], wan
         None => store.claims.remove(&place)?,
     }
     store.seen.clear();
+    place::replace_lost_records(store, parent)?;
     let dir = place::any_dir(store, parent)?;
     match (wanted.object, dir) {
         (None, None) => {}

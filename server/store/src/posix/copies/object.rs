@@ -208,6 +208,8 @@ fn put_object(store: &mut PosixStore, gfid: &Gfid, state: &ObjectState) -> Resul
     }
     if meta.kind != Kind::Directory {
         aside::put_damaged_aside(store, gfid)?;
+    } else {
+        place::replace_lost_records(store, gfid)?;
     }
     let here = record_here(store, gfid)?.map(|(meta, _)| meta.kind);
     if let Some(kind) = here.filter(|kind| *kind != meta.kind) {
@@ -328,7 +330,10 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
     if *gfid == Gfid::ROOT {
         return Err(Errno::EPROTO);
     }
-    let Some(is_orphan) = file_is_orphan(store, gfid)? else { return place::drop_dir(store, gfid, keeps_claims) };
+    let Some(is_orphan) = file_is_orphan(store, gfid)? else {
+        place::replace_lost_records(store, gfid)?;
+        return place::drop_dir(store, gfid, keeps_claims);
+    };
     drop_file(store, gfid, is_orphan, unlink_last)
 }
 

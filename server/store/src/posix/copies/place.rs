@@ -149,11 +149,36 @@ fn make_dir_in_limbo(store: &mut PosixStore, meta: &Meta) -> Result<(), Errno> {
 
 /// The parent of a directory may come later than the directory: its own key makes it whole.
 fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<File>, Errno> {
+    replace_lost_records(store, gfid)?;
     if let Some(dir) = any_dir(store, gfid)? {
         return Ok(dir);
     }
+    make_dir_in_limbo(store, &placeholder(store, gfid))?;
+    any_dir(store, gfid)?.ok_or(Errno::EIO)
+}
+
+/// Gives placeholder records to a directory and its ancestors where a repair of the file system has dropped theirs. No heal
+/// could reach them otherwise. Their own keys then complete them.
+pub(super) fn replace_lost_records(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
+    let (mut at, mut way) = (*gfid, Vec::new());
+    while way.len() < DEPTH_MAX
+        && matches!(store.dir(&at), Err(Errno::ENODATA))
+        && let Some((parent, name)) = store.dir_place(&at)?
+    {
+        way.push((std::mem::replace(&mut at, parent), parent, name));
+    }
+    for (gfid, parent, name) in way.into_iter().rev() {
+        if matches!(store.dir(&gfid), Err(Errno::ENODATA)) {
+            let dir = open_dir(&*store.physical_dir(&parent)?, &name)?;
+            fs::fsetxattr(&dir, META_XATTR, &store.stored_meta(&placeholder(store, &gfid))).map_err(errno)?;
+        }
+    }
+    Ok(())
+}
+
+fn placeholder(store: &PosixStore, gfid: &Gfid) -> Meta {
     let time = Timestamp::default();
-    let meta = Meta {
+    Meta {
         gfid: *gfid,
         kind: Kind::Directory,
         flags: 0,
@@ -165,9 +190,7 @@ fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<File>, Errno
         home: store.set,
         subdirs: 0,
         spread: Vec::new(),
-    };
-    make_dir_in_limbo(store, &meta)?;
-    any_dir(store, gfid)?.ok_or(Errno::EIO)
+    }
 }
 
 fn unpark_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
