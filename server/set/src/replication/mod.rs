@@ -28,7 +28,7 @@ pub mod capacity;
 pub mod catch_up;
 pub mod compare;
 pub mod comparison;
-pub(super) mod conflicts;
+pub mod conflicts;
 mod differing;
 mod disk_check;
 pub mod disks;

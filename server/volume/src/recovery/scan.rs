@@ -6,7 +6,7 @@
 //! a transaction holds is checked again later.
 
 use super::outbox::may_pass;
-use super::{lost_and_found, outbox};
+use super::{lost_and_found, nameless, outbox};
 use crate::namespace::lookup::Seen;
 use crate::namespace::{directories, inheritance, lookup};
 use crate::rebalance::calls::Call;
@@ -18,7 +18,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
-use brickfs_records::effect::{Claim, NOWHERE, Old, Place, Step, TouchedAt};
+use brickfs_records::effect::{Claim, Old, Place, Step, TouchedAt};
 use brickfs_records::meta::Meta;
 use brickfs_set::directories::subdir_count::SubdirCount;
 use brickfs_set::quotas::tags;
@@ -110,7 +110,9 @@ pub(super) async fn mend(
     }
     let Site { volume, set } = site;
     let result = match thing {
-        Thing::File(gfid) => mend_file(volume, set, *gfid, pass),
+        Thing::File(gfid) => {
+            nameless::check_file(volume, set, *gfid).await.map(|it| it.unwrap_or_else(|| pass.leave()))
+        }
         Thing::Name(dir, name) => mend_name(volume, set, *dir, name.clone(), pass).await,
         Thing::Claims(dir) => mend_claims(volume, set, *dir, pass).await,
         Thing::Dir(dir) | Thing::Count(dir) => mend_dir(volume, set, *dir, pass).await.and_then(|verdict| {
@@ -251,34 +253,6 @@ async fn mend_claims(volume: &Volume, set: SetId, dir: Gfid, pass: &mut Check) -
     }
     engine.commit(None, now, vec![Step::RemoveDir { gfid: dir.0 }], Default::default())?;
     Ok(1)
-}
-
-/// A file without a name was being made, or removed.
-fn mend_file(volume: &Volume, set: SetId, gfid: Gfid, pass: &mut Check) -> Result<usize, Stop> {
-    let mut state = volume.lock();
-    let context = state.peer_context();
-    let engine = state.set(set)?;
-    if engine.held().concerns(&gfid) {
-        return Ok(pass.leave());
-    }
-    if engine.disk().is_orphan(&gfid) {
-        return Ok(0);
-    }
-    if engine.drop_unfinished(&gfid)? {
-        tracing::info!(%set, %gfid, "removing a file whose creation was interrupted by a power loss");
-        return Ok(1);
-    }
-    match engine.store().link_count(&gfid) {
-        Ok(0) => {}
-        Ok(_) | Err(Errno::ESTALE) => return Ok(0),
-        Err(error) => return Err(error.into()),
-    }
-    let rest = outcome::rest_without(engine, &context, &gfid)?;
-    let unlink = Step::Unlink { gfid: gfid.0, place: NOWHERE, rest };
-    tracing::info!(%set, %gfid, "removing a file that a power loss left without a name");
-    state.commit(set, None, context.now, vec![unlink], Default::default())?;
-    // Where a parked link has lost its record the file stays, and is no more looked at for that.
-    Ok(usize::from(state.set(set)?.store().meta(&gfid).is_err()))
 }
 
 async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &mut Check) -> Result<Verdict, Stop> {
