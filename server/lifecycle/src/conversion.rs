@@ -29,6 +29,7 @@ use brickfs_set::replication::older::OlderCopy;
 use brickfs_set::replication::past;
 use brickfs_set::replication::torn::Torn;
 use brickfs_set::transactions::scan_record;
+use brickfs_store::barrier_stamp;
 use brickfs_store::condition::BrickCondition as _;
 use brickfs_store::format::DOT_DIR;
 use brickfs_store::fs::{self, File};
@@ -75,6 +76,7 @@ pub fn convert(store: &mut PosixStore, set: &SetMap, me: BrickId, log: Vec<Effec
     let counted = if was_member { recover_member(store, log) } else { recover_alone(store, set, log)? };
     let mut records = records_to_keep(store, &counted);
     records.extend(closing_records(last, is_member));
+    barrier_stamp::remove(&dot_dir)?;
     store.flusher()().context("cannot flush the brick")?;
     replace_log(&dot_dir, &records, is_member)
         .with_context(|| format!("cannot convert the effect log in {} (it needs 8 MiB free)", dot_dir.display()))?;
@@ -245,7 +247,7 @@ pub fn open_complete(
     let reading = LogReading::of(records);
     let noted = BrickNote::open(notes, member.brick, member.incarnation)?.noted();
     let is_older =
-        noted.tells_older(last_run(&dot_dir)?, reading.flushed()) || OlderCopy::look(&dot_dir, None)?.is_some();
+        crate::open::went_back(&dot_dir, noted, reading.flushed())? || OlderCopy::look(&dot_dir, None)?.is_some();
     let is_emptied = store.has_shown_names() == Ok(false) && store.has_nameless_file() == Ok(true);
     ensure!(!is_older && !is_emptied, "it is an older copy of the brick, or was emptied");
     let lost_power = store.lost_power() || reading.lost_at.is_some() || Torn::open(&dot_dir)?.is_torn();

@@ -39,12 +39,13 @@ use brickfs_set::replication::{outage_file, past};
 use brickfs_set::transactions::{power_loss, scan_record};
 use brickfs_store::format::DOT_DIR;
 use brickfs_store::log::EffectLog;
-use brickfs_store::notes::BrickNote;
+use brickfs_store::name_check::NameCheck;
+use brickfs_store::notes::{BrickNote, Noted};
 use brickfs_store::posix::PosixStore;
 use brickfs_store::posix::bad_copy::check_copy;
 use brickfs_store::posix::disk_error::DiskError;
 use brickfs_store::renew::find_brick;
-use brickfs_store::{BrickStore, WritableStore, images};
+use brickfs_store::{BrickStore, WritableStore, adopt, barrier_stamp, images};
 use brickfs_volume::recovery::replay;
 use brickfs_volume::recovery::replay::{first_seq, make_whole, untold};
 use brickfs_volume::recovery::transactions;
@@ -96,7 +97,18 @@ impl Machine for LocalMachine {
         set: &SetMap,
         member: &MemberMap,
     ) -> anyhow::Result<(Box<dyn WritableStore>, Vec<Effect>)> {
+        let path = Path::new(&member.path);
+        let was_served = adopt::was_served(path) || last_run(&path.join(DOT_DIR)).is_ok_and(|run| run > 0);
         let (store, effects) = open_store(map, set, member, &self.notes, now())?;
+        let is_new = set.fresh.contains(&member.brick) || !(was_served || images::swap::is_marked(path));
+        if split_name(&map.name).1.is_none()
+            && let Err(error) = NameCheck::of(&self.notes, member.brick).note_opening(path, is_new)
+        {
+            tracing::warn!(
+                brick = member.path,
+                "the brick is not checked for lost files before its next start: {error}"
+            );
+        }
         Ok((Box::new(store), effects))
     }
 
@@ -354,7 +366,7 @@ fn open_member(
     let dot_dir = path.join(DOT_DIR);
     let mut note = BrickNote::open(&ways.notes, member.brick, member.incarnation)
         .with_context(|| format!("cannot open the brick's progress record in {}", ways.notes.display()))?;
-    let is_older = note.noted().tells_older(last_run(&dot_dir)?, reading.flushed());
+    let is_older = went_back(&dot_dir, note.noted(), reading.flushed())?;
     // On the disk before anything else is changed: what is written from here on says that the brick is a new one.
     let mut older = OlderCopy::look(&dot_dir, is_older.then_some(set.epoch))?;
     past::begin(&dot_dir, set, member.brick)?;
@@ -366,7 +378,7 @@ fn open_member(
     let may_lead = set.in_sync.contains(&member.brick) && !torn.is_torn();
     roll_back_lost_commits(&mut *store, set.id, may_lead).map_err(open_error)?;
     let now = ways.machine.now();
-    let (run, first_seq, trail) = begin_process(&*store, &mut note, reading.last(), now)?;
+    let (run, first_seq, trail) = begin_process(&*store, &mut note, &reading, now)?;
     let position = Position::new(set.epoch, first_seq - 1);
     let mut engine = SetEngine::new(set.id, store, position).map_err(open_error)?;
     // Names are looked for before the last effect is done again, which may make one; files behind it, which may have cut one off.
@@ -416,26 +428,33 @@ fn open_member(
     Ok((engine, results.cloned().collect()))
 }
 
+/// Whether a replica has lost changes that were durable: its log is behind the node's note, or its metadata behind its log.
+pub(super) fn went_back(dot_dir: &Path, noted: Noted, flushed: Position) -> anyhow::Result<bool> {
+    let run = last_run(dot_dir)?;
+    Ok(noted.tells_older(run, flushed) || barrier_stamp::is_behind(dot_dir, run, flushed))
+}
+
 /// Whether the brick knows what it may have lost of the work before a heal's checkpoint. The file system's journal keeps
 /// the trail in order with the checkpoint, while a scan cannot find what is missing.
 fn knows_losses(reading: &LogReading, trail: Option<&Trail>) -> bool {
     reading.lost_at.is_none() || trail.and_then(Trail::inherited_keys).is_some()
 }
 
-/// Numbers this process and its first effect, and passes the trail on to it. `last` is the end of the log.
+/// Numbers this process and its first effect, and passes the trail on to it.
 fn begin_process(
     store: &dyn WritableStore,
     note: &mut BrickNote,
-    last: Position,
+    log: &LogReading,
     now: Timestamp,
 ) -> anyhow::Result<(u64, u64, Option<Trail>)> {
-    let dot_dir = store.path().join(DOT_DIR);
+    let (dot_dir, last) = (store.path().join(DOT_DIR), log.last());
     let now_us = now.sec.saturating_mul(1_000_000).saturating_add(i64::from(now.nsec / 1_000));
     let (now_us, previous) = (u64::try_from(now_us).unwrap_or(0), last_run(&dot_dir)?);
     // Backups ignore a process with a lower number than one they know. After a rollback, only the clock is still ahead.
     let (run, first_seq) = begin_run(&dot_dir, last, now_us, note.noted().run.max(now_us))?;
     let trail =
         open_trail(store, (previous, run), last).with_context(|| format!("cannot open {}/trail", dot_dir.display()))?;
+    barrier_stamp::begin(&dot_dir, run, log.flushed());
     note.note_run(run).context("cannot write the brick's progress record")?;
     Ok((run, first_seq, trail))
 }

@@ -24,7 +24,7 @@ use crate::manager::resize::add::{MakeAdded, make_added};
 use crate::manager::resize::checks::disks_here;
 use crate::manager::scrub::commands::{FileOnBrick, accept_here, accept_unverified_here, list_here};
 use crate::manager::snapshots::space;
-use crate::manager::{CommandId, Manager, replace};
+use crate::manager::{CommandId, Manager, name_check, replace};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::adoption::AdoptOrder;
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
@@ -186,6 +186,8 @@ pub enum BrickOrder {
     },
     /// Answers the brick and the number of each image that is known to lack a file. Since 0.4.0.
     IncompleteImages {},
+    /// Answers whether the names of a brick have to be checked. Since cluster version 9.
+    NameCheck(name_check::replicas::Order),
     /// Begin an adoption. Answers an `AdoptionReport`. Since cluster version 8.
     Adopt {
         /// Its arguments.
@@ -212,7 +214,7 @@ impl BrickOrder {
     pub fn describe(&self) -> Option<String> {
         match self {
             BrickOrder::Check { .. } | BrickOrder::Status { .. } | BrickOrder::Disks { .. } => None,
-            BrickOrder::StoreChecksums { .. } | BrickOrder::IncompleteImages {} => None,
+            BrickOrder::StoreChecksums { .. } | BrickOrder::IncompleteImages {} | BrickOrder::NameCheck(_) => None,
             BrickOrder::HeldSpace { .. } | BrickOrder::WithoutReflinks { .. } => None,
             BrickOrder::Adopt { order, .. } => (!order.check).then(|| format!("adoption of {}", order.brick)),
             BrickOrder::AdoptJob { .. } => None,
@@ -289,6 +291,9 @@ impl Manager {
             BrickOrder::StoreFinding { volume, set, finding } => {
                 findings::store(self.bricks.host().notes_dir(), volume, set, &finding)?;
                 serde_json::to_vec(&())?
+            }
+            BrickOrder::NameCheck(order) => {
+                serde_json::to_vec(&name_check::replicas::answer(&self.bricks.host(), &order)?)?
             }
             BrickOrder::ListDamage(file) => serde_json::to_vec(&list_here(self, &file)?)?,
             BrickOrder::AcceptDamage(file) => serde_json::to_vec(&accept_here(self, &file)?)?,

@@ -1,7 +1,7 @@
 //! Collects the facts for the verdict on health (`brickfs_common::health`) from all nodes. These functions block.
 
 use crate::manager::brick_orders::{BrickOrder, ORDER_TIMEOUT};
-use crate::manager::{Manager, client_paths, reports};
+use crate::manager::{Manager, client_paths, name_check, reports};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::health::{BrickStatus, Cause, Fault, Observed, ObservedVolume, Verdict, judge};
 use brickfs_common::ids::{NodeId, VolumeId};
@@ -93,6 +93,7 @@ pub(super) fn bricks_here(manager: &Manager, state: &ClusterState, volume: Volum
     let sets = state.volume_by_id(volume).map_or(&[][..], |volume| &volume.map.sets[..]);
     for brick in &mut bricks {
         let set = sets.get(usize::from(brick.set.0));
+        brick.faults.extend(name_check::fault(state, host.notes_dir(), brick.brick));
         brick.set_faults.extend(set.into_iter().flat_map(|set| findings::load(host.notes_dir(), volume, set)));
     }
     bricks

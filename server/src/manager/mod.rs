@@ -37,6 +37,7 @@ mod join;
 mod locate;
 mod majority;
 mod managing_clients;
+mod name_check;
 pub mod node;
 mod node_removal;
 pub mod peers;
@@ -150,6 +151,7 @@ impl Manager {
         drop(self.thread.run(snapshots::restore::watch(self.node.clone())));
         drop(self.thread.run(snapshots::scheduler::run(self.node.clone())));
         drop(self.thread.run(snapshots::upkeep::run(self.node.clone(), self.bricks.clone())));
+        drop(self.thread.run(name_check::run(self.node.clone(), self.bricks.clone(), self.asker())));
         drop(self.thread.run(self.scrubber.clone().run(self.node.clone(), self.asker())));
     }
 

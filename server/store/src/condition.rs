@@ -16,6 +16,8 @@ pub trait BrickCondition {
     fn limits(&self) -> FsLimits;
     /// The damage that was found, oldest first.
     fn damage(&self) -> &[String];
+    /// Empties that list, after a comparison of the whole brick has healed all that it found.
+    fn forget_damage(&mut self);
     /// Counts the changes that no effect describes, such as the steps of a heal.
     fn repair_count(&self) -> u64;
     /// Reserves the emergency space again after it was released on a full disk.

@@ -8,6 +8,7 @@
 
 pub mod adopt;
 pub mod aside;
+pub mod barrier_stamp;
 pub mod checksums;
 pub mod condition;
 mod feed;
@@ -19,6 +20,7 @@ pub mod heal;
 pub mod images;
 pub mod limit;
 pub mod log;
+pub mod name_check;
 pub mod notes;
 pub mod posix;
 pub mod renew;

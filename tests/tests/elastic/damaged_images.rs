@@ -124,7 +124,7 @@ fn lost_checksums_of_an_image_come_from_another_and_never_from_its_data() {
 }
 
 #[test]
-fn the_repair_of_a_live_file_reaches_its_images_and_a_missing_file_is_reported() {
+fn the_repair_of_a_live_file_reaches_its_images_and_a_missing_file_is_healed() {
     case(&DISKS, |case| {
         let history = History::make(case, Kind::Xfs, 1, 0)?;
         let (pool, mount) = (&history.pool, history.pool.mount("mount")?);
@@ -140,11 +140,7 @@ fn the_repair_of_a_live_file_reaches_its_images_and_a_missing_file_is_reported()
         ensure!(history.read(1)??);
 
         shell(r#"find "$1" -samefile "$1/$2" -delete"#, &[&history.image(1, 0)?, &FILE])?.ok()?;
-        let status = history.scrub.pass()?;
-        let (damage, cause) = (&status["snapshot_damage"][0], &status["problems"][0]["cause"]);
-        ensure!(status["snapshot_damage_count"] == 1 && cause == "corrupt-image", "{status:#}");
-        ensure!(damage["missing"] == true && damage["path"] == "/dir/file", "{status:#}");
-        fs::rename(history.image(1, 0)?, pool.dir.join("disk-0/aside"))?;
+        history.scrub()?;
         eventually("the image is healed", PATIENCE, || history.is_intact(1, 0) && history.is_intact(1, 1))?;
         pool.wait_healthy()
     });

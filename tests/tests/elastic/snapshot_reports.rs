@@ -75,7 +75,10 @@ fn a_scrub_finds_damaged_metadata_in_an_image() {
         let pool = Pool::start(case, 2, 1, 2)?;
         write_file(&pool)?;
         pool.snapshot("create", &["s", "--copy"])?.ok()?;
-        rustix::fs::removexattr(only_image(&pool, 1)?.join("file"), META)?;
+        // An intact image would replace the other.
+        for member in 0..2 {
+            rustix::fs::removexattr(only_image(&pool, member)?.join("file"), META)?;
+        }
         Scrub::new(pool.nodes.socket(1), VOLUME).pass()?;
         wait_for_missing_file(&pool, "corrupt-image")
     });

@@ -16,6 +16,7 @@ mod io_threads;
 mod long_leases;
 mod planned_stops;
 mod read_check;
+mod repaired_bricks;
 mod replica_reads;
 mod replica_sets;
 mod restored_backups;

@@ -12,6 +12,8 @@ use brickfs_common::ids::SetId;
 use brickfs_common::replicate::position::Position;
 use brickfs_records::effect::Note;
 use brickfs_replication::message::{Action, Flusher};
+use brickfs_store::barrier_stamp;
+use brickfs_store::format::DOT_DIR;
 #[cfg(feature = "simulated")]
 use brickfs_store::sim::mistakes::Mistake;
 use std::sync::MutexGuard;
@@ -52,12 +54,14 @@ fn run<S: Shard>(
 pub(super) fn begin_flush<S: Shard>(shard: &S, state: &mut S::State, set: SetId, asked: Option<Vec<Flusher>>) {
     let (at, Some(asked), Some(engine)) = (state.now(), asked, state.brick(set)) else { return };
     let flusher = if asked.contains(&Flusher::Clock) { engine.barrier_flusher() } else { engine.store.flusher() };
-    let applied = engine.replication.applied;
+    let (applied, dot_dir) = (engine.replication.applied, engine.store.path().join(DOT_DIR));
     let Some(replica) = engine.replica_mut() else { return };
     let (mark, sure) = (replica.member.journal().mark(), replica.flushed_for_sure());
     let barrier = asked.contains(&Flusher::Clock).then(|| replica.overwrites.begin_barrier());
     replica.flushing_since_ms = Some(replica.now_ms());
     let flushing = Flushing { asked, mark, sure, applied, barrier, is_complete: !replica.is_to_be_made_good(), at };
+    let (.., process) = replica.process();
+    let flusher = move || barrier_stamp::raise(&dot_dir, process, mark).and_then(|()| flusher());
     run(shard, engine, flusher, move |shard, mut state, flushed| {
         let is_flushed = state.brick(set).is_some_and(|engine| end_flush(engine, flushing, flushed));
         let next = state.replica(set).and_then(|replica| replica.flushes.end());

@@ -37,8 +37,8 @@ impl OlderCopy {
                 .with_context(|| format!("cannot write {}", path.display()))?;
             tracing::error!(
                 brick = %dot_dir.display(),
-                "this brick was emptied or restored from an older copy: it does not count as in sync until it is \
-                 healed"
+                "this brick was emptied or restored from an older copy, or has lost its file system's journal: it does \
+                 not count as in sync until it is healed"
             );
         }
         Ok(Some(OlderCopy { since_epoch, path }))

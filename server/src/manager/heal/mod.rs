@@ -11,6 +11,7 @@
 //! session.rs  steps, within the budgets of the bricks
 //! mend.rs     what differs is healed
 //! restore.rs  comparisons that no operator has asked for: of the scrub, of reads, and after conflicts
+//! lost_names.rs the comparison after a mount or a restore
 //! precheck.rs the comparison before a command gives up a replica
 //! publish.rs  results go into the verdict on health
 //! ```
@@ -18,6 +19,7 @@
 mod compare;
 pub(super) mod info;
 pub(super) mod jobs;
+pub(super) mod lost_names;
 mod mend;
 mod names;
 mod position;

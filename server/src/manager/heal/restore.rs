@@ -22,7 +22,7 @@ type Requests = Vec<(Option<Gfid>, oneshot::Sender<bool>)>;
 /// A queue is listed while a thread serves it. No other lock is taken under this one.
 type Queues = Mutex<BTreeMap<Queue, Requests>>;
 
-fn begin(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> anyhow::Result<Comparing> {
+pub(super) fn begin(asker: Asker, volume: VolumeId, set: SetId, is_wanted: IsWanted) -> anyhow::Result<Comparing> {
     let (primary, job) = (asker.set_now(volume, set)?.set.primary, Arc::new(Job::unattended(is_wanted)));
     Ok(Comparing::new(asker, volume, (set, primary), HealAction::Full, job).unattended())
 }

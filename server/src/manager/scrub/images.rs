@@ -3,6 +3,7 @@
 
 use super::image_reader::ImageReader;
 use super::{Scrubber, Threads, lock, pass};
+use crate::manager::name_check::images as names;
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::errno::Errno;
@@ -186,7 +187,7 @@ impl Task for Work<'_> {
             let turn = self.disk.clone().lock_owned().await;
             // The waiting does not count as work.
             job.rest(site, Duration::ZERO).await;
-            self.scrub(job, &held, &mut progress).map_err(|error| format!("cannot read an image: {error}"))?;
+            self.scrub(job, &held, &mut progress).await.map_err(|error| format!("cannot read an image: {error}"))?;
             self.save_damage()?;
             site.scrubber.progress.advance(&site.member, &stored, progress);
             (self.turn, self.has_scrubbed) = (Some(turn), true);
@@ -203,7 +204,7 @@ impl Work<'_> {
     }
 
     /// Verifies one batch, or ends the pass.
-    fn scrub(&mut self, job: &Job, held: &[ImageAt], progress: &mut Progress) -> Result<(), Errno> {
+    async fn scrub(&mut self, job: &Job, held: &[ImageAt], progress: &mut Progress) -> Result<(), Errno> {
         let (site, at) = (self.site, progress.images.unwrap_or_default());
         if at == ImageCursor::default() {
             site.images.damage.retry_all(site.member.brick);
@@ -217,6 +218,18 @@ impl Work<'_> {
         };
         let (image, verified) = (&held[index], held.iter().find(|it| Some(it.number) == at.finished));
         let cursor = at.begun.filter(|begun| begun.0 == image.number).map(|begun| begun.1).unwrap_or_default();
+        if at.begun.is_none_or(|begun| begun.0 != image.number) {
+            match names::check(&site.scrubber.node, &site.images, image, (job, site)).await {
+                Ok(names::Outcome::Complete) => {}
+                Ok(names::Outcome::GivenUp) => {
+                    progress.images = Some(ImageCursor { finished: Some(image.number), begun: None });
+                    return Ok(());
+                }
+                Ok(names::Outcome::Incomplete) => progress.error = Some(names::describe_incomplete(image)),
+                // Each brick's scrub reports its own unreadable images.
+                Err(error) => tracing::warn!(brick = site.member.path, "an image was not compared: {error:#}"),
+            }
+        }
         let reader = self.reader.take().filter(|reader| reader.is_at(image.number, cursor));
         let mut reader = reader.unwrap_or_else(|| ImageReader::new(image.clone(), cursor));
         let batch = match reader.step(verified, &site.images.damage) {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `btrfs` | makes an image of a subvolume |
 //! | `posix::copies::clone` | makes one of any other brick, file by file |
+//! | `census` | lists its objects for a comparison |
 //! | `held` | estimates the space that images take |
 //! | `reservations` | lists the space that its files had reserved |
 //! | `overwrite`, `paths` | replace the damaged blocks of a file, and find its path |
@@ -11,6 +12,7 @@
 //! | `swap` | replaces a brick's contents with a restored copy |
 
 pub mod btrfs;
+pub mod census;
 pub mod held;
 pub mod overwrite;
 pub mod paths;

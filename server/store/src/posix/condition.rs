@@ -27,6 +27,10 @@ impl BrickCondition for PosixStore {
         &self.damage
     }
 
+    fn forget_damage(&mut self) {
+        self.damage.clear();
+    }
+
     fn repair_count(&self) -> u64 {
         self.repairs
     }

@@ -63,6 +63,8 @@ mod upgrade;
 mod wiped;
 mod writeback;
 
+pub(crate) use dirs::limbo_gfid;
+
 use super::fs::proc_path;
 use super::{BrickStore, NameReader, checksums};
 use crate::aside::Aside;

@@ -7,6 +7,7 @@ use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_store::checksums::frozen::{FrozenFile, Outline};
 use brickfs_store::checksums::samples::{SAMPLE_PIECES, Sample};
 use brickfs_store::checksums::{Checksums, PIECE_BYTES};
+use brickfs_store::images::census;
 use brickfs_store::images::paths::{self, Paths};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -36,6 +37,8 @@ pub enum Ask {
     Paths(Vec<Gfid>, Gfid),
     /// A part of the image for this brick, which lacks it.
     Export(BrickId, Request),
+    /// The objects from a gfid on. Since cluster version 9.
+    Census(Gfid),
 }
 
 /// The answer to the `Ask` of the same name.
@@ -45,6 +48,7 @@ pub enum Reply {
     Outline(Option<Outline>),
     Paths(Paths),
     Export(Chunk),
+    Census(census::Page),
 }
 
 /// Answers for an image on this node. This waits for the disk.
@@ -59,6 +63,7 @@ pub fn answer(image: &ImageAt, ask: Ask, exports: &Exports) -> Result<Reply, Err
             Reply::Paths(paths::search(&image.path(), &files, from)?)
         }
         Ask::Export(to, request) => Reply::Export(exports.answer((&image.path(), image.set), to, request)?),
+        Ask::Census(from) => Reply::Census(census::page(&image.path(), from)?),
         Ask::Sample(..) | Ask::Paths(..) => return Err(Errno::EINVAL),
     })
 }

@@ -18,6 +18,8 @@ pub enum Purpose {
     Precheck,
     /// The search for the paths of files.
     Paths,
+    /// The search for lost files after a mount or a restore. Since cluster version 9.
+    Names,
 }
 
 /// Identifies what a brick keeps between the steps of one coordinator.

@@ -59,6 +59,11 @@ impl Sessions {
         });
     }
 
+    /// Whether a comparison is running that may heal what it finds.
+    pub fn may_heal(&self) -> bool {
+        self.lock().iter().any(|((_, id), _)| matches!(id.purpose, Purpose::Check | Purpose::Scrub | Purpose::Names))
+    }
+
     fn open(&self, brick: &Path, id: SessionId, jobs: &Jobs) -> Result<Arc<Mutex<Session>>, Stop> {
         let (key, mut table) = ((brick.to_owned(), id), self.lock());
         if let Some((_, session)) = table.iter().find(|(other, _)| *other == key) {
@@ -71,6 +76,7 @@ impl Sessions {
             Purpose::Check => jobs.start(JobKind::Comparison),
             Purpose::Scrub => jobs.start_for(JobKind::Scrub, "comparison"),
             Purpose::Precheck => jobs.start_for(JobKind::Comparison, "change of replicas"),
+            Purpose::Names => jobs.start_for(JobKind::Comparison, "names"),
             Purpose::Paths => jobs.start_for(JobKind::Comparison, "search for paths"),
         };
         let (has_failed, objects, listing, search) = Default::default();

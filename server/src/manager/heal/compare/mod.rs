@@ -5,6 +5,7 @@
 mod data;
 
 use super::jobs::Job;
+use super::lost_names::Search;
 use super::mend::{Mends, holders};
 use super::position::Coverage;
 use super::precheck::{Change, PATH_PATIENCE};
@@ -79,6 +80,8 @@ pub struct Comparing {
     /// The keys of the differences in the report.
     pub(super) keys: Vec<Key>,
     pub(super) mends: Mends,
+    /// Set if it looks for lost files.
+    pub(super) search: Option<Search>,
 }
 
 impl Comparing {
@@ -117,6 +120,7 @@ impl Comparing {
             report,
             keys: Vec::new(),
             mends: Mends::new(source),
+            search: None,
         }
     }
 
@@ -208,7 +212,12 @@ impl Comparing {
             self.find_paths();
         }
         self.note_others()?;
-        super::publish::differences(&self.asker, &self.now()?, &self.report, self.change.is_none());
+        super::publish::differences(
+            &self.asker,
+            &self.now()?,
+            &self.report,
+            self.change.is_none() && !self.skips_data(),
+        );
         Ok(self.report)
     }
 
@@ -239,12 +248,13 @@ impl Comparing {
     /// Returns where the next portion begins.
     fn compare_portion(&mut self, from: Gfid) -> anyhow::Result<Option<Gfid>> {
         let read = |reply| if let Reply::Portion(portion) = reply { Some(portion) } else { None };
-        let (_, portions) = self.ask_in_sync(Ask::Portion(from, self.trusts_checksums), read)?;
+        let skips_data = self.skips_data();
+        let (_, portions) = self.ask_in_sync(Ask::Portion(from, self.trusts_checksums || skips_data), read)?;
         let ((suspects, until), earlier) = (compare_portions(&portions), self.report.objects_count);
         let items = portions.first().map_or(&[][..], |portion| &portion.items[..]);
         let count_to =
             |end: Option<Gfid>| earlier + items.partition_point(|it| end.is_none_or(|end| it.gfid < end)) as u64;
-        for suspect in suspects {
+        for suspect in suspects.into_iter().filter(|it| !skips_data || it.is_object || it.names.is_some()) {
             self.report.objects_count = count_to(Some(suspect.gfid));
             self.reach((suspect.gfid, 0));
             self.note_progress(share_done(&suspect.gfid), None)?;
@@ -389,7 +399,7 @@ impl Comparing {
         }
         if suspect.has_data && object.is_some() {
             self.look_into_data(gfid, 0..u64::MAX, None)?;
-        } else if suspect.has_data {
+        } else if suspect.has_data && !self.skips_data() {
             self.look_into_spans(gfid)?;
         }
         // The attributes come last, because the checksums may have shown which size is right.
@@ -448,6 +458,7 @@ impl Comparing {
         if aspects.is_empty() {
             return Ok(None);
         }
+        self.raise_alarm(states)?;
         let now = self.now()?;
         let first = self.report.differences.len();
         self.report.differences_count += aspects.len() as u64;

@@ -1,0 +1,98 @@
+//! Finds what a brick without replicas has lost, from the traces: handles without names, and checksums without files.
+
+use super::Site;
+use anyhow::ensure;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_set::SetEngine;
+use brickfs_store::checksums::frozen::RowListing;
+use brickfs_store::name_check::Stage;
+use brickfs_store::posix::handle_path;
+use brickfs_store::walker::{Area, Found, Walker};
+use futures::executor::block_on;
+use serde::{Deserialize, Serialize};
+use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
+
+const LISTED_AT_ONCE: usize = 64;
+const ROWS_AT_ONCE: usize = 8_192;
+/// The status shows so many losses. The log has all.
+const LINES_MAX: usize = 8;
+const SAVE_EVERY: Duration = Duration::from_secs(10);
+
+/// The losses before a position.
+#[derive(Default, Serialize, Deserialize)]
+struct Losses {
+    count: u64,
+    digest: u64,
+    lines: Vec<String>,
+}
+
+impl Losses {
+    fn add(&mut self, gfid: Gfid, line: String) {
+        tracing::warn!(%gfid, "{line}");
+        (self.count, self.digest) = (self.count + 1, self.digest ^ xxh3_64(&gfid.0));
+        self.lines.extend((self.lines.len() < LINES_MAX).then_some(line));
+    }
+}
+
+/// Walks the brick once its ledger is complete, and reports new losses as damage.
+pub(super) fn check(site: &Site, id: u64) -> anyhow::Result<()> {
+    let (path, checksums) = site.with(|engine| (engine.disk().path().to_owned(), engine.disk().checksums().clone()))?;
+    if checksums.status().is_rebuilding {
+        return Ok(());
+    }
+    let (job, rows) = (site.job("names")?, checksums.is_on().then(|| RowListing::new(&checksums)).transpose()?);
+    let rows = |from, end, max| rows.as_ref().map_or(Ok(Vec::new()), |rows| rows.between(&checksums, from, end, max));
+    let (start, mut losses) = job.load(id).unwrap_or((Walker::START, Losses::default()));
+    let (mut walker, mut saved_at) =
+        (Walker::new(&path, &[Area::Files, Area::Dirs, Area::Orphans], start), Instant::now());
+    while let Some(from) = walker.position() {
+        if saved_at.elapsed() > SAVE_EVERY {
+            job.save(id, &(from, &losses));
+            saved_at = Instant::now();
+        }
+        let found = walker.step(LISTED_AT_ONCE)?;
+        walker.warm(&found);
+        for object in &found {
+            site.with(|engine| describe_loss(engine, *object))?.into_iter().for_each(|it| losses.add(object.gfid, it));
+        }
+        for gfid in rows(from, walker.position(), ROWS_AT_ONCE)? {
+            // A program may have created or deleted the file since it was listed.
+            let is_lost = |engine: &mut SetEngine| {
+                engine.store().lacks_object(&gfid) && rows(gfid, None, 1).is_ok_and(|rows| rows.contains(&gfid))
+            };
+            if found.iter().all(|it| it.gfid != gfid) && site.with(is_lost)? {
+                losses.add(gfid, format!("file {gfid} is missing, or has lost its handle"));
+            }
+        }
+        job.count(found.len() as u64, 0);
+        job.set_progress(walker.progress());
+        ensure!(block_on(job.pace(site)), "the volume was stopped");
+    }
+    if losses.count > 0 && losses.digest != site.check.read()?.losses {
+        losses.lines.insert(0, format!("its file system has lost {} objects, which the log lists", losses.count));
+        site.with(|engine| losses.lines.drain(..).for_each(|line| engine.store().report_damage(line)))?;
+    }
+    site.check.change(|record| record.losses = losses.digest)?;
+    job.forget_position();
+    job.finish();
+    Ok(site.check.advance(id, Some(Stage::Images(u64::MAX)))?)
+}
+
+fn describe_loss(engine: &mut SetEngine, Found { gfid, area }: Found) -> Option<String> {
+    if engine.held().concerns(&gfid) || engine.disk().is_orphan(&gfid) {
+        return None;
+    }
+    let store = engine.store();
+    match area {
+        Area::Dirs if store.lacks_object(&gfid) || store.has_dir(&gfid) == Err(Errno::ENODATA) => {
+            Some(format!("directory {} is missing or damaged", store.path_of_dir(&gfid)?))
+        }
+        // The store reports a damaged record by itself.
+        Area::Files if store.has_object(&gfid) && store.link_count(&gfid) == Ok(0) => {
+            Some(format!("a file has lost its name: its data is in .brickfs/handles/{}", handle_path(&gfid)))
+        }
+        _ => None,
+    }
+}

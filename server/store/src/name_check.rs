@@ -1,0 +1,150 @@
+//! Remembers that a brick's names have to be checked, in `STATE/bricks/names/<brick>` as JSON.
+//!
+//! A repair of a file system may leave no trace, but it needs an unmount. So each new mount makes a check due, and so does a
+//! restore. The record is not on the brick, where the repair could drop it and a full disk could refuse it.
+
+use crate::format::DOT_DIR;
+use crate::fs::{self, File};
+use brickfs_common::ids::BrickId;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+/// Held while a record changes.
+static CHANGING: Mutex<()> = Mutex::new(());
+static OPENINGS: AtomicU64 = AtomicU64::new(0);
+
+/// What a check covers next.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Stage {
+    /// The volume's present files.
+    Live,
+    /// The images with lower numbers than this.
+    Images(u64),
+}
+
+/// A check that has not finished.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Due {
+    /// A random number, so that a check which began before a further mount does not count for that.
+    pub id: u64,
+    /// How far it has come.
+    pub stage: Stage,
+    /// A sign that files were really lost. It makes the volume unhealthy.
+    pub evidence: Option<String>,
+}
+
+/// What a node knows about the names of one brick.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Record {
+    /// The mount and the `.brickfs` directory with which the brick was last opened.
+    opened_as: String,
+    /// See `digest_lost_and_found`.
+    lost_and_found: u64,
+    /// The pending check.
+    pub due: Option<Due>,
+    /// Without replicas: a digest of the losses that the last check has found. The same ones are not reported again.
+    pub losses: u64,
+}
+
+/// The file with a brick's `Record`.
+pub struct NameCheck(PathBuf);
+
+impl NameCheck {
+    /// This does not use the disk.
+    pub fn of(notes: &Path, brick: BrickId) -> NameCheck {
+        NameCheck(notes.join("names").join(brick.to_string()))
+    }
+
+    /// Counts the calls of `note_opening`. No check becomes due while it stays the same.
+    pub fn openings() -> u64 {
+        OPENINGS.load(Ordering::Acquire)
+    }
+
+    /// A missing or damaged record is empty, which makes a check due when the brick is opened.
+    pub fn read(&self) -> io::Result<Record> {
+        match fs::read(&self.0) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Record::default()),
+            read => Ok(serde_json::from_slice(&read?).unwrap_or_default()),
+        }
+    }
+
+    /// The pending check.
+    pub fn due(&self) -> Option<Due> {
+        self.read().ok()?.due
+    }
+
+    /// Changes the record durably.
+    pub fn change(&self, change: impl FnOnce(&mut Record)) -> io::Result<()> {
+        let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = self.read()?;
+        let mut record = before.clone();
+        change(&mut record);
+        if record == before {
+            return Ok(());
+        }
+        self.0.parent().map_or(Ok(()), fs::create_dir_all)?;
+        fs::replace(&self.0, serde_json::to_vec(&record)?)
+    }
+
+    /// Moves check `id` to another stage, or ends it.
+    pub fn advance(&self, id: u64, next: Option<Stage>) -> io::Result<()> {
+        self.change(|record| {
+            if record.due.as_ref().is_some_and(|due| due.id == id) {
+                record.due = next.map(|stage| Due { id, stage, evidence: None });
+            }
+        })
+    }
+
+    /// Makes a check due if the brick was mounted or replaced since it was last opened. One that `is_new` has lost nothing.
+    pub fn note_opening(&self, brick: &Path, is_new: bool) -> io::Result<()> {
+        let dot = File::open(brick.join(DOT_DIR))?;
+        let (stat, birth) = (fs::fstat(&dot)?, fs::size_and_birth(&dot)?.1.unwrap_or(0));
+        let opened_as = format!("{} {} {birth}", fs::this_mount(&dot)?.trim(), stat.st_ino);
+        let found = digest_lost_and_found(brick, stat.st_dev).unwrap_or(0);
+        self.change(|record| {
+            if is_new {
+                *record = Record::default();
+            } else if record.opened_as != opened_as {
+                let was_repaired = found != 0 && found != record.lost_and_found && !record.opened_as.is_empty();
+                let evidence = was_repaired.then(|| "a repair of its file system has filled lost+found".to_owned());
+                let evidence = evidence.or(record.due.take().and_then(|due| due.evidence));
+                record.due = Some(Due { id: fs::random(&dot) as u64, stage: Stage::Live, evidence });
+            }
+            (record.opened_as, record.lost_and_found) = (opened_as, found);
+        })?;
+        OPENINGS.fetch_add(1, Ordering::Release);
+        Ok(())
+    }
+}
+
+/// Sums the first inode numbers in the `lost+found` of a brick's file system. Repairs need not update its times.
+fn digest_lost_and_found(brick: &Path, device: u64) -> Option<u64> {
+    const ENTRIES_MAX: usize = 1_024;
+    let top = brick.ancestors().take_while(|dir| fs::stat(*dir).is_ok_and(|it| it.st_dev == device)).last()?;
+    let entries = fs::entries(File::open(top.join("lost+found")).ok()?).ok()?;
+    Some(entries.take(ENTRIES_MAX).flatten().map(|entry| entry.inode).fold(0, u64::wrapping_add))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_stays_due_until_it_has_covered_the_last_mount() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join(DOT_DIR)).unwrap();
+        let check = NameCheck::of(dir.path(), BrickId([1; 16]));
+        let open = |is_new| check.note_opening(dir.path(), is_new).map(|()| check.due()).unwrap();
+        let remount = || check.change(|it| it.opened_as = "another".into()).map(|()| open(false).unwrap()).unwrap();
+        assert_eq!((open(true), open(false)), (None, None));
+        let (first, second) = (remount(), remount());
+        check.advance(first.id, None).unwrap();
+        assert_eq!(open(false), Some(second.clone()));
+        check.advance(second.id, None).unwrap();
+        assert_eq!(open(false), None);
+    }
+}

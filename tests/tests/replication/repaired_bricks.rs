@@ -1,0 +1,135 @@
+//! Bricks that have lost files while they were unmounted, as in a repair of their file systems.
+
+use anyhow::ensure;
+use brickfs_tests::case::{Case, case};
+use brickfs_tests::copies::{Copies, VOLUME};
+use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::needs::Need;
+use brickfs_tests::run::shell;
+use std::path::Path;
+use std::time::Duration;
+
+const DISKS: [Need; 4] = [Need::Root, Need::Fuse, Need::Loop, Need::Program("mkfs.xfs")];
+const WITHIN: Duration = Duration::from_secs(40);
+const FILES: &str = "gone/1 gone/sub/2 bare/3 bare/sub/4 nameless handleless bare-file cut deleted";
+/// What a repair can do to `FILES`.
+const LOSSES: &str = "mkdir ../lost+found; mv gone/sub ../lost+found/131; rm -r gone nameless; : > cut
+    rm $(find .brickfs/handles -samefile handleless) $(find . -samefile deleted)";
+
+fn run_in(dir: &Path, script: &str) -> anyhow::Result<()> {
+    shell(&format!(r#"set -e; cd "$1"; {script}"#), &[&dir])?.ok().map(drop)
+}
+
+fn ctl(copies: &Copies, command: &str) -> anyhow::Result<()> {
+    let line = command.replace("VOLUME", VOLUME);
+    copies.nodes.brickctl(3, &Vec::from_iter(line.split(' ')))?.ok().map(drop)
+}
+
+/// A volume with `FILES`. Its first brick is the primary, and has a disk of its own.
+fn start(case: &Case, replica: usize) -> anyhow::Result<(Copies, LoopFs)> {
+    let dir = case.in_memory()?;
+    let disk = LoopFs::make(&dir, "disk-1", Kind::Xfs, 400)?;
+    let copies = Copies::start_in(dir, 1, replica)?;
+    let mount = copies.mount(3, "m")?;
+    run_in(mount.path(), &format!("mkdir -p gone/sub bare/sub; for f in {FILES}; do echo $f > $f; done"))?;
+    mount.unmount()?;
+    ensure!(replica == 1 || copies.primary(0, 3)?.0 == 1);
+    ctl(&copies, "volume sync VOLUME").map(|()| (copies, disk))
+}
+
+fn repair(copies: &Copies, disk: &LoopFs, lose: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    ctl(copies, "volume stop VOLUME")?;
+    eventually_ok("the brick is closed", WITHIN, || disk.mount_again())?;
+    lose(&copies.members(0)[0].1)?;
+    ctl(copies, "volume start VOLUME")
+}
+
+fn wait_for_files(copies: &Copies, dir: &str) -> anyhow::Result<()> {
+    let script = format!("cd {dir}; for f in {FILES}; do echo $f | cmp - $f; done");
+    eventually_ok("all bricks have all files", WITHIN, || {
+        copies.members(0).iter().try_for_each(|(_, brick)| run_in(brick, &script))
+    })?;
+    copies.wait_whole(3)
+}
+
+#[test]
+fn a_repaired_primary_gets_back_its_files_and_those_of_its_image() {
+    case(&DISKS, |case| {
+        let (copies, disk) = start(case, 2)?;
+        ctl(&copies, "snapshot create VOLUME s --copy")?;
+        repair(&copies, &disk, |brick| {
+            for name in ["bare", "bare-file"] {
+                rustix::fs::removexattr(brick.join(name), "trusted.brickfs.meta")?;
+            }
+            run_in(brick, &format!("{LOSSES}; rm .brickfs/snapshots/*/nameless"))
+        })?;
+        // The volume is unhealthy until the live files are back.
+        copies.wait_whole(3)?;
+        copies.heal(3, "check", 0)?;
+        wait_for_files(&copies, ".")?;
+        wait_for_files(&copies, ".brickfs/snapshots/[0-9]*")
+    });
+}
+
+#[test]
+fn the_recovery_scan_keeps_files_whose_names_only_the_primary_has_lost() {
+    case(&DISKS, |case| {
+        let (copies, disk) = start(case, 3)?;
+        repair(&copies, &disk, |brick| run_in(brick, "rm -r gone nameless; touch .brickfs/unseen"))?;
+        wait_for_files(&copies, ".")
+    });
+}
+
+#[test]
+fn a_replica_whose_metadata_is_behind_its_log_is_an_older_copy() {
+    const STAMP: &str = "trusted.brickfs.barrier";
+    case(&DISKS, |case| {
+        let (copies, disk) = start(case, 3)?;
+        let (dot, mut stamp) = (copies.members(0)[0].1.join(".brickfs"), [0_u8; 20]);
+        rustix::fs::getxattr(&dot, STAMP, &mut stamp[..])?;
+        let mount = copies.mount(3, "m")?;
+        run_in(mount.path(), "echo synced > late").and(mount.unmount())?;
+        // The mark of a barrier may lag by one.
+        (0..2).try_for_each(|_| ctl(&copies, "volume sync VOLUME"))?;
+        repair(&copies, &disk, |brick| {
+            rustix::fs::setxattr(&dot, STAMP, &stamp, rustix::fs::XattrFlags::empty())?;
+            run_in(brick, "rm $(find . -samefile late)")?;
+            // All have lost power, so the primary would heal the others of all recent changes.
+            copies.members(0).iter().try_for_each(|(_, brick)| run_in(brick, "echo another 7 > .brickfs/mounted"))
+        })?;
+        copies.wait_whole(3)?;
+        copies.members(0).iter().try_for_each(|(_, brick)| run_in(brick, "grep -q synced late"))
+    });
+}
+
+#[test]
+fn a_restore_combines_images_that_lack_different_files() {
+    case(&DISKS, |case| {
+        let (copies, _disk) = start(case, 2)?;
+        ctl(&copies, "snapshot create VOLUME s --copy")?;
+        for ((_, brick), file) in copies.members(0).iter().zip(["deleted", "cut"]) {
+            run_in(brick, &format!("cd .brickfs/snapshots/*; rm $(find . -samefile {file})"))?;
+        }
+        for command in
+            ["volume stop VOLUME", "snapshot restore VOLUME s", "snapshot delete VOLUME s", "volume start VOLUME"]
+        {
+            ctl(&copies, command)?;
+        }
+        wait_for_files(&copies, ".")
+    });
+}
+
+#[test]
+fn a_brick_without_replicas_reports_its_losses() {
+    case(&DISKS, |case| {
+        let (copies, disk) = start(case, 1)?;
+        repair(&copies, &disk, |brick| run_in(brick, LOSSES))?;
+        eventually_ok("the status lists the losses", WITHIN, || {
+            let status = copies.status(3)?;
+            let lines = ["lost 6 objects", "directory /gone is missing", "has lost its name", "has lost its handle"];
+            ensure!(status["healthy"] == false && lines.iter().all(|it| status.to_string().contains(it)), "{status:#}");
+            Ok(())
+        })
+    });
+}
