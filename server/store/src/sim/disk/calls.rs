@@ -97,7 +97,9 @@ impl Descriptor {
         let inodes = &self.disks.lock().inodes;
         let entries = inodes[self.inode].entries.iter();
         let entries =
-            entries.map(|(name, it)| Ok(Entry { name: name.clone(), inode: *it as u64, kind: inodes[*it].kind() }));
+            entries.map(|(name, it)| Entry { name: name.clone(), inode: *it as u64, kind: inodes[*it].kind() });
+        let is_readable = |entry: &Entry| !inodes[self.inode].unreadable_names.contains(&entry.name);
+        let entries = entries.map(|entry| Some(entry).filter(is_readable).ok_or(Errno::UCLEAN));
         let disks = self.disks.clone();
         Ok(Box::new(Vec::from_iter(entries).into_iter().inspect(move |_| disks.lock().counts.entries += 1)))
     }

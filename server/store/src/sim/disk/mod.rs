@@ -213,6 +213,18 @@ impl Disks {
         self.inodes[number].lookup_error = error.map(|error| rustix::io::Errno::from_raw_os_error(error.0));
     }
 
+    /// Damages the inode at a path of a set's brick.
+    pub fn damage_inode(&mut self, set: SetId, path: &str) {
+        let number = self.find(self.bricks[&set].root, path.as_bytes()).expect("the path exists");
+        self.inodes[number].is_unreadable = true;
+    }
+
+    /// Damages the directory block that holds the last name of such a path.
+    pub fn damage_entry(&mut self, set: SetId, path: &str) {
+        let (dir, name) = self.locate(self.bricks[&set].root, path.as_bytes()).expect("the path exists");
+        self.inodes[dir].unreadable_names.push(name.to_vec());
+    }
+
     /// Mounts an empty directory of a device at the path of a set's brick.
     pub fn mount(&mut self, set: SetId, device: u64) {
         self.mount_as(set, device, &format!("set{}", set.0));

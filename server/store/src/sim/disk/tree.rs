@@ -47,6 +47,10 @@ pub struct Inode {
     pub open_error: Option<Errno>,
     /// The same for reading its extended attributes by name.
     pub lookup_error: Option<Errno>,
+    /// The inode is damaged: its names are listed, but no call gets past them.
+    pub is_unreadable: bool,
+    /// The entries of a directory that are in a damaged block.
+    pub unreadable_names: Vec<Vec<u8>>,
 }
 
 impl Inode {
@@ -83,8 +87,15 @@ impl Disks {
         path.split(|byte| *byte == b'/').try_fold(dir, |dir, name| match name {
             _ if !self.inodes[dir].kind().is_dir() => Err(Errno::NOTDIR),
             b"." => Ok(dir),
+            _ if self.is_unreadable((dir, name)) => Err(Errno::UCLEAN),
             _ => self.inodes[dir].entries.get(name).copied().ok_or(Errno::NOENT),
         })
+    }
+
+    fn is_unreadable(&self, (dir, name): Link<'_>) -> bool {
+        let dir = &self.inodes[dir];
+        dir.unreadable_names.iter().any(|it| it == name)
+            || dir.entries.get(name).is_some_and(|it| self.inodes[*it].is_unreadable)
     }
 
     /// Resolves all but the last name of a path.
@@ -94,6 +105,9 @@ impl Disks {
             None => (dir, path),
         };
         self.find(dir, b".")?;
+        if self.is_unreadable((dir, name)) {
+            return Err(Errno::UCLEAN);
+        }
         if self.inodes[dir].attrs.links == 0 || name.is_empty() { Err(Errno::NOENT) } else { Ok((dir, name)) }
     }
 
