@@ -47,6 +47,8 @@ pub const HAS_ACCESS_ACL: u16 = 2;
 pub const HAS_DEFAULT_ACL: u16 = 4;
 /// The file was created without a name and has never had one. No other orphan can be linked.
 pub const IS_UNNAMED: u16 = 256;
+/// The object stands in for one that a heal could not read. Its data or its listing gives EIO.
+pub const IS_STAND_IN: u16 = 512;
 
 /// The record of one object.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -102,6 +104,11 @@ fn timestamp(nanos: i64) -> Timestamp {
 }
 
 impl Meta {
+    /// See `IS_STAND_IN`.
+    pub fn is_stand_in(&self) -> bool {
+        self.flags & IS_STAND_IN != 0
+    }
+
     /// Whether this is the blank record of a directory that a heal has created before its state arrived.
     pub fn is_placeholder(&self) -> bool {
         self.btime == Timestamp::default() && self.kind == Kind::Directory && self.gfid != Gfid::ROOT

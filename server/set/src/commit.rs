@@ -131,6 +131,7 @@ impl SetEngine {
     pub fn commit_change(&mut self, change: Change) -> Result<Effect, Stop> {
         self.check_writable()?;
         self.check_change(&change)?;
+        crate::replication::unreadable::check_steps(self, change.steps())?;
         let committed = match (change.content.clone(), change.steps().first()) {
             (Content::None, _) => self.perform(change),
             (Content::Data(data), Some(&Step::Write { gfid, offset, append, .. })) => {

@@ -11,7 +11,7 @@ use super::{Asker, SetEngine};
 use crate::Stop;
 use crate::admission::rules::change_counters::count_change;
 use crate::replication::payload::{Payload, decode_payload};
-use crate::replication::{conflicts, resend};
+use crate::replication::{conflicts, resend, unreadable};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -168,6 +168,7 @@ impl SetEngine {
         if !is_dropped && let Err(Failure { error, .. }) = self.apply(&effect, &data, Origin::Primary(mtime)) {
             self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
             tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");
+            let error = unreadable::refusal(self, &ordered.keys, error);
             if is_missing(error) {
                 conflicts::note(self);
             }

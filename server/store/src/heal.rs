@@ -4,6 +4,7 @@ use super::checksums::Checksums;
 use super::files::OpenFile;
 use crate::aside::Aside;
 use crate::fs::File;
+use crate::unreadable::UnreadableStore;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -42,7 +43,7 @@ pub trait HealReader: Send {
 }
 
 /// The part of a store that exports and imports the state of keys. The encoding of that state is the store's own.
-pub trait HealStore {
+pub trait HealStore: UnreadableStore {
     /// The state of a key. Of data it reads at most `max_bytes`, and returns the key of the range that it covered.
     fn read_key(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno>;
     /// An open file whose blocks a snapshot may share. `None` if there is no such file.

@@ -28,6 +28,7 @@ mod requirements;
 #[cfg(any(test, feature = "simulated"))]
 pub mod sim;
 pub mod sled_db;
+pub mod unreadable;
 pub mod usage;
 pub mod walker;
 mod write;

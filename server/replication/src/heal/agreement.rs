@@ -2,7 +2,7 @@
 //!
 //! A replica that cannot be read has no vote. A tie decides nothing, whichever brick is the primary.
 
-use super::verdict::{KeyState, Mend, NOTHING, choose_to_mend};
+use super::verdict::{KeyState, Mend, NOTHING, STAND_IN, choose_to_mend};
 use brickfs_common::ids::BrickId;
 
 /// Aspects that hold nothing of a user's. Background work changes them, so the bricks of a stopped volume may differ in them.
@@ -22,6 +22,11 @@ pub(super) fn is_nothing(state: &KeyState) -> bool {
 /// Whether a replica has a readable name, object or range of data under the key.
 pub fn exists_anywhere(states: &[(BrickId, KeyState)]) -> bool {
     states.iter().any(|(_, state)| !state.is_damaged && !is_nothing(state))
+}
+
+/// Whether a stand-in is the best that any replica has. Its brick reports it, and no heal can improve on it.
+pub fn is_lost(states: &[(BrickId, KeyState)]) -> bool {
+    !exists_anywhere(states) && states.iter().any(|(_, state)| state.metadata() == Some(STAND_IN))
 }
 
 /// The bricks that share a version and are more than half of the readable ones; empty if there are none. An absence

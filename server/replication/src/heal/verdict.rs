@@ -10,6 +10,12 @@ pub const NONE: &str = "none";
 pub const NOTHING: &str = "nothing";
 /// The value of a range that holds more data than a brick reads at once. Ask for smaller ranges.
 pub const TOO_MUCH_DATA: &str = "too much data";
+/// An aspect that only a damaged state has. Its value is `UNREADABLE` or `STAND_IN`.
+pub const METADATA: &str = "metadata";
+/// The brick cannot read the inode or the record.
+pub const UNREADABLE: &str = "unreadable";
+/// The brick has only a stand-in.
+pub const STAND_IN: &str = "a stand-in for an unreadable object";
 
 /// What a member has of a key: aspects such as `mode` with their values, for people. The first one says whether there is
 /// anything, and what.
@@ -19,6 +25,13 @@ pub struct KeyState {
     pub aspects: Vec<(String, String)>,
     /// What is there cannot be read, or is none of ours: it differs from everything, and nothing is healed from it.
     pub is_damaged: bool,
+}
+
+impl KeyState {
+    /// The value of the aspect `METADATA`.
+    pub fn metadata(&self) -> Option<&str> {
+        self.aspects.iter().find(|(what, _)| what == METADATA).map(|(_, value)| value.as_str())
+    }
 }
 
 /// An aspect in which members differ, with the value of each.

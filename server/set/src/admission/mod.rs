@@ -76,6 +76,7 @@ impl Default for Admission {
 impl SetEngine {
     /// Gives the rules the volume's map, and the figures of the file systems that the set may share with others.
     pub fn configure_rules(&mut self, map: &Arc<VolumeMap>, room: &Room) {
+        self.store.set_map(map);
         self.transit.map = map.elastic.is_some().then(|| map.clone());
         self.admission.room = room.clone();
         self.admission.reserve_percent = volume_spec::reserve_percent(&map.options);

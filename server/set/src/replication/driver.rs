@@ -132,6 +132,7 @@ pub fn tick(shard: &impl Shard) {
             replica.member.fail();
         }
         catch_up::job::tick(engine);
+        super::unreadable::tick(engine);
         conflicts::tick(shard, engine);
         repair::schedule::tick(shard, engine);
     });

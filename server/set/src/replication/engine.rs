@@ -51,6 +51,7 @@ pub struct Replication {
     pub(super) failures: Failures,
     pub(super) disk_watch: DiskWatch,
     pub(super) pacing: Pacing,
+    pub(super) unreadable: super::unreadable::State,
 }
 
 impl Replication {

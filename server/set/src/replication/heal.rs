@@ -1,7 +1,7 @@
 //! Performs the steps of a heal on the brick: the primary reads a key, and the replica takes it over or takes names out.
 //! `brickfs_replication::lost_removals` explains the additional keys that they exchange after a power loss.
 
-use super::{Replica, set_aside};
+use super::{Replica, set_aside, unreadable};
 use crate::{Repair, SetEngine};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -13,6 +13,7 @@ use brickfs_replication::key::{Key, TO_END};
 use brickfs_replication::message::{MemberOutcome, Message, Offer, Stream, ToMember, ToPrimary};
 use brickfs_replication::stream::MemberStream;
 use brickfs_store::BrickStore;
+use brickfs_store::unreadable::is_damage;
 use bytes::Bytes;
 
 /// Most bytes of data that are healed at once.
@@ -75,16 +76,23 @@ pub fn tell(replica: &mut Replica, heal: Heal, message: Message) {
 
 /// The primary cannot read a key. Another replica may have it. Without one, the primary tries again later.
 pub fn fail_read(engine: &mut SetEngine, heal: Heal, key: &Key, error: Errno) {
-    note_failure(engine, format!("cannot read the data that another replica needs: {error} ({key:?})"));
-    engine.disk_failed("a read", error);
+    if error != unreadable::LATER {
+        note_failure(engine, format!("cannot read the data that another replica needs: {error} ({key:?})"));
+        engine.disk_failed("a read", error);
+    }
     if let Some(replica) = engine.replica_mut() {
         replica.member.heal_failed(replica.now_ms(), heal.peer, heal.stream, heal.position);
     }
 }
 
+/// The stand-in for a directory whose handle is damaged has no place.
+fn no_place_if_damaged(error: Errno) -> Result<Option<(Gfid, Vec<u8>)>, Errno> {
+    if is_damage(error) { Ok(None) } else { Err(error) }
+}
+
 /// The key and the state to send. It also tells the plan what the state implies.
 pub fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
-    let read = engine.store.read_key(key, HEAL_BYTES_MAX);
+    let read = unreadable::read_key(engine, heal, key);
     let (key, content) = if engine.store.is_wiped() { Err(Errno::EIO) } else { read }?;
     if let Key::Entry { parent, .. } = &key
         && let Some(healing) = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position))
@@ -107,7 +115,7 @@ pub fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes
         &Key::Object { gfid } => {
             let kind = engine.store.object_in(&content).map(|(_, kind)| kind);
             if kind == Some(Kind::Directory)
-                && let Some((parent, _)) = engine.store.dir_place(&gfid)?
+                && let Some((parent, _)) = engine.store.dir_place(&gfid).or_else(no_place_if_damaged)?
                 && let Some(healing) = stream_of(engine, heal).and_then(|stream| stream.heals.get_mut(&heal.position))
             {
                 healing.note_parent(parent);
@@ -119,7 +127,9 @@ pub fn read(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes
                 return Ok((Key::Touch { gfid }, content));
             }
         }
-        Key::Data { gfid, .. } => add_own_names(engine, heal, *gfid)?,
+        Key::Data { gfid, .. } => {
+            add_own_names(engine, heal, *gfid).or_else(|error| unreadable::skip_names(engine, heal, *gfid, error))?
+        }
         Key::Touch { .. } => {}
     }
     Ok((key, content))

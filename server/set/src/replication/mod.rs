@@ -69,6 +69,7 @@ mod syncs;
 mod tests;
 pub mod torn;
 pub mod trail;
+pub mod unreadable;
 mod written;
 
 use crate::Stop;

@@ -37,6 +37,7 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
     // Another replica serves the files of one that has left its set.
     let read_error = failures.read.0.get().filter(|_| !(engine.has_failed() && engine.has_successor()));
     status.faults.extend(read_error.map(|error| Fault::new(Cause::ReadErrors, format!("a read failed ({error})"))));
+    status.faults.extend(super::unreadable::faults(engine));
     let log_error = failures.log.map(|error| format!("its effect log failed ({error})"));
     if let Some(message) = failures.fatal.clone().or(log_error) {
         status.take_offline(Fault::new(Cause::DiskFailed, message));

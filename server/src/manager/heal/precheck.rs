@@ -4,8 +4,9 @@
 //! a while, and otherwise fails with `STILL_COMPARING`; the next call with the same plan goes on waiting. A result
 //! serves one call. Until there is one, the bricks keep the position.
 
-use super::compare::Comparing;
+use super::compare::{Comparing, States};
 use super::jobs::Job;
+use super::mend::holders;
 use super::session::Session;
 use super::{Asker, SetNow};
 use crate::manager::Manager;
@@ -75,12 +76,15 @@ impl Change {
     /// Whether stored checksums can stand for the data of these working bricks. They miss damage that nobody has read
     /// yet. That is harmless if another replica stays to repair it, because a copy verifies what it sends.
     pub(super) fn spares_data(&self, bricks: &[BrickId]) -> bool {
-        let stays = |brick: &&BrickId| match self {
-            Change::Drop(dropped) => !dropped.contains(*brick),
-            Change::Copy(replaced) => *replaced != Some(**brick),
+        bricks.iter().filter(|brick| self.leaves_in_set(**brick)).count() >= bricks.len().min(2)
+    }
+
+    fn leaves_in_set(&self, brick: BrickId) -> bool {
+        match self {
+            Change::Drop(dropped) => !dropped.contains(&brick),
+            Change::Copy(replaced) => *replaced != Some(brick),
             Change::Retire => false,
-        };
-        bricks.iter().filter(stays).count() >= bricks.len().min(2)
+        }
     }
 
     /// The number under which its comparison saves its position.
@@ -88,8 +92,16 @@ impl Change {
         xxh3_64(format!("{self:?} {trusts_checksums}").as_bytes())
     }
 
+    /// Whether the change loses no version of a key. A copy goes on past unreadable metadata, and gets the object from
+    /// a replica that stays.
+    pub(super) fn loses_nothing(&self, states: &States, primary: BrickId) -> bool {
+        let has_source = holders(states).iter().any(|(brick, _)| self.leaves_in_set(*brick));
+        let is_unreadable = |brick| states.iter().any(|(of, state)| *of == brick && state.metadata().is_some());
+        loses_nothing(states, |brick| self.keeps(brick, primary) && !(has_source && is_unreadable(brick)))
+    }
+
     /// Whether a brick's version survives the change.
-    pub(super) fn keeps(&self, brick: BrickId, primary: BrickId) -> bool {
+    fn keeps(&self, brick: BrickId, primary: BrickId) -> bool {
         match self {
             Change::Drop(bricks) => !bricks.contains(&brick),
             Change::Copy(replaced) => brick == primary || Some(brick) != *replaced,

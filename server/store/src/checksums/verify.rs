@@ -236,7 +236,18 @@ impl Checksums {
 
     /// A digest of a file's stored checksums, which is equal for equal contents. `None` if any are missing or marked.
     pub fn digest(&self, gfid: &Gfid) -> Option<u128> {
-        let (size, mut digest) = (self.expected_size(gfid)?, Xxh3::new());
+        self.digest_of_size(gfid, self.expected_size(gfid)?)
+    }
+
+    /// The same even if the file does not open. `None` also if it is larger than `max_bytes`, or its size is in doubt.
+    pub(crate) fn digest_without_file(&self, gfid: &Gfid, max_bytes: u64) -> Option<u128> {
+        let size =
+            self.expected_size(gfid).or_else(|| self.run(|ledger| ledger.known_size(gfid, || u64::MAX)).ok()??);
+        self.digest_of_size(gfid, size.filter(|size| *size <= max_bytes)?)
+    }
+
+    fn digest_of_size(&self, gfid: &Gfid, size: u64) -> Option<u128> {
+        let mut digest = Xxh3::new();
         digest.update(&size.to_le_bytes());
         self.digest_sums(gfid, 0..size, digest).filter(|_| !self.is_damaged(gfid, 0..u64::MAX))
     }

@@ -2,6 +2,7 @@
 
 use super::apply::{self, DEFAULT_ACL};
 use super::attributes::compute_attr;
+use super::copies::unreadable::{register, target};
 use super::copies::{self, handover};
 use super::dirs::{limbo_gfid, read_meta_of_dir};
 use super::freeing::unlink_last;
@@ -12,6 +13,7 @@ use crate::aside::Room;
 use crate::files::FileStore as _;
 use crate::fs::{self, Stat};
 use crate::posix::parts;
+use crate::unreadable::UnreadableStore as _;
 use crate::{BrickStore, InodeSearch, Metadata, Overwriting, PendingPart, Space, WritableFile, WritableStore};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -108,7 +110,7 @@ impl WritableStore for PosixStore {
 
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno> {
         self.expect_heal(key, content);
-        self.heal_step(|store| copies::take_over(store, key, content))
+        target::past_damage(self, (key, content), |store| copies::take_over(store, key, content))
     }
 
     fn set_aside(&mut self, gfid: &Gfid, doubt: Doubt, room: Room) -> Result<(), Errno> {
@@ -119,7 +121,7 @@ impl WritableStore for PosixStore {
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno> {
         keys.chunks(1).try_for_each(|key| {
             self.expect_heal(&key[0], &[]);
-            self.heal_step(|store| copies::take_out(store, key))
+            target::past_damage(self, (&key[0], &[]), |store| copies::take_out(store, key))
         })
     }
 }
@@ -205,7 +207,9 @@ impl BrickStore for PosixStore {
             Err(Errno::ENOENT) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let meta = match read_meta(|bytes| fs::getxattrat(&dir, name, META_XATTR, bytes)) {
+        let found = read_meta(|bytes| fs::getxattrat(&dir, name, META_XATTR, bytes));
+        register::note_lookup(self, (&dir, parent, name), &found);
+        let meta = match found {
             Ok(meta) => meta,
             Err(ReadError::Errno(error)) => return Err(error),
             Err(ReadError::Damaged(problem)) => {
@@ -260,6 +264,10 @@ impl BrickStore for PosixStore {
         if meta.kind == Kind::File {
             tracked::correct_stat(&self.checksums, gfid, &mut stat);
         }
+        if meta.is_stand_in() {
+            // Programs do not read a file without a size or blocks, and would take it for empty.
+            (stat.st_size, stat.st_blocks) = (stat.st_size.max(1), stat.st_blocks.max(1));
+        }
         let change = if meta.kind == Kind::Directory { self.changes.of(gfid) } else { 0 };
         Ok(compute_attr(&meta, &stat, names_of(self, gfid, &stat), change))
     }
@@ -284,7 +292,7 @@ impl BrickStore for PosixStore {
         let target = match fs::readlinkat(&self.handles, dir_handle_path(gfid)) {
             Ok(target) => target,
             Err(rustix::io::Errno::NOENT | rustix::io::Errno::INVAL) => return Ok(None),
-            Err(error) => return Err(errno(error)),
+            Err(error) => return self.unreadable.place_of_dir(gfid).map(Some).ok_or(errno(error)),
         };
         Ok(records::read_dir_handle(&target))
     }
@@ -319,10 +327,12 @@ impl BrickStore for PosixStore {
     }
 
     fn image(&mut self, gfid: &Gfid) -> Result<Image, Errno> {
+        self.refuse_stand_in(gfid)?;
         handover::read_image(self, gfid)
     }
 
     fn reader(&mut self, gfid: &Gfid) -> Result<PieceReader, Errno> {
+        self.refuse_stand_in(gfid)?;
         handover::piece_reader(self, gfid)
     }
 

@@ -4,6 +4,7 @@
 //! position comes after it.
 
 use super::copies::handover;
+use super::copies::unreadable::register;
 use super::dirs::limbo_gfid;
 use super::freeing::unlink_last;
 use super::records::dir_handle_text;
@@ -18,9 +19,12 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_records::effect::{CopyOf, NewObject, Place, Rest, Stamp, Step, TouchedAt};
-use brickfs_records::meta::{HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_UNNAMED, META_XATTR, Meta};
+use brickfs_records::meta::{
+    HAS_ACCESS_ACL, HAS_CAPABILITY, HAS_DEFAULT_ACL, IS_STAND_IN, IS_UNNAMED, META_XATTR, Meta,
+};
 use brickfs_records::set_xattrs;
 use brickfs_records::stripe_record::{IS_STRIPED, flags_after};
+use brickfs_replication::key::Key;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps};
 use rustix::io::Errno as Sys;
 use std::sync::Arc;
@@ -340,6 +344,7 @@ impl PosixStore {
                 self.mark(gfid, at)
             }
             Rest::Gone => {
+                register::forget(self, &Key::Object { gfid: *gfid });
                 self.files.pop(gfid);
                 self.metas.pop(gfid);
                 unless(self.checksums.delete(gfid, || unlink_last(&self.handles, &path)), Sys::NOENT)
@@ -504,6 +509,10 @@ impl PosixStore {
             if sets_times {
                 fs::lutimens(&path[..], &times).map_err(errno)?;
             }
+        }
+        // With chmod, the operator accepts a directory that has lost names.
+        if kind == Kind::Directory && mode.is_some() && self.meta(&gfid)?.is_stand_in() {
+            self.rewrite_meta(&gfid, |meta| meta.flags &= !IS_STAND_IN)?;
         }
         self.mark(&gfid, at)
     }

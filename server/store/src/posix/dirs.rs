@@ -134,6 +134,7 @@ impl PosixStore {
     /// next one repairs that first.
     pub(super) fn heal_step(&mut self, step: impl FnOnce(&mut Self) -> Result<(), Errno>) -> Result<(), Errno> {
         if self.has_failed_heal {
+            super::copies::unreadable::rebuild::finish(self)?;
             self.heal_limbo()?;
         }
         let result = step(self);

@@ -5,6 +5,7 @@ use crate::BrickStore as _;
 use crate::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved};
 use crate::fs::{self, File};
 use crate::posix::parts;
+use crate::unreadable::UnreadableStore as _;
 use crate::xattrs;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -102,6 +103,7 @@ impl DataFile for File {
 
 impl FileStore for PosixStore {
     fn open_file(&mut self, gfid: &Gfid) -> Result<OpenFile, Errno> {
+        self.refuse_stand_in(gfid)?;
         Ok(Arc::new(tracked::open(self, gfid)?))
     }
 
@@ -116,6 +118,7 @@ impl FileStore for PosixStore {
             libc::SEEK_SET => SeekFrom::Start(offset),
             _ => return Err(Errno::EINVAL),
         };
+        self.refuse_stand_in(gfid)?;
         tracked::open(self, gfid)?.seek(self.disk, to)
     }
 

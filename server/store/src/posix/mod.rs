@@ -145,6 +145,7 @@ pub struct PosixStore {
     pub damage: Vec<String>,
     /// What is found damaged is no news: the last effect of the log is done again, or a compare asks what is there.
     is_redoing: bool,
+    unreadable: copies::unreadable::Unreadable,
     /// See `heal_step`.
     has_failed_heal: bool,
     /// See `BrickCondition::repair_count`.
@@ -266,6 +267,7 @@ impl PosixStore {
             speculation: speculation::Speculation::of(&root),
             damage: Vec::new(),
             is_redoing: false,
+            unreadable: Default::default(),
             has_failed_heal: false,
             repairs: 0,
             tx_records: TxRecords::new(root.clone(), sub("pending")?, sub("commits")?, tmp.clone()),
@@ -330,6 +332,8 @@ impl PosixStore {
         }
         self.counting = counting::Counting::load(&self.path, !self.mount.follows_crash() && !self.mount.lost_power());
         self.count_parked_links()?;
+        copies::unreadable::register::load(self, is_sealed);
+        copies::unreadable::rebuild::finish(self)?;
         self.heal_limbo()?;
         self.heal_moved()?;
         self.clear_tmp()?;

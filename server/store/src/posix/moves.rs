@@ -2,6 +2,7 @@
 //! what becomes of a copy that lies where something else has to be (PROTOCOL 26).
 
 use super::copies::handover;
+use super::copies::unreadable::register;
 use super::dirs::limbo_gfid;
 use super::{PosixStore, errno};
 use crate::BrickStore as _;
@@ -85,6 +86,7 @@ impl PosixStore {
         if is_dir {
             self.put_dir_handle(&gfid, &to.parent(), &to.name)?;
         }
+        register::note_name(self, &to.parent(), &to.name);
         if let Some((old, rest)) = replaced {
             let old = Gfid(old);
             if is_dir {

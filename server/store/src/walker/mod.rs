@@ -5,6 +5,7 @@
 //! An object that stays in one `Area` throughout is found exactly once. One that is created or deleted meanwhile, or
 //! that loses its last name, may be missed. `Names` and `SortedNames` list a directory.
 
+mod damage;
 mod names;
 mod replacing;
 #[cfg(test)]
@@ -16,13 +17,16 @@ use super::fs::{self, File};
 use super::posix::parts::part_path;
 use super::posix::{errno, handle_path};
 use crate::limit::Limit;
+use crate::unreadable::is_damage;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+pub use damage::{Detour, Detours, check_dir_handles, find_detours};
 pub use names::{Names, SortedNames, find_dir};
 pub use replacing::replace_handle;
 use rustix::fs::{AtFlags, OFlags};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use window::Window;
 
 /// The handle directories that a step reads at most. Each costs a seek or two, and has 1/65,536 of a large brick.
@@ -77,6 +81,7 @@ pub struct Walker {
     /// The unread directories `handles/XX`, once they are listed, and the unread buckets of the current one.
     outer: Option<VecDeque<u8>>,
     buckets: VecDeque<[u8; 2]>,
+    detours: Option<Arc<Detours>>,
 }
 
 impl Walker {
@@ -87,7 +92,12 @@ impl Walker {
     /// list all wanted areas other than `Area::HANDLES`.
     pub fn new(brick: &Path, areas: &'static [Area], from: Gfid) -> Walker {
         let (dot, handles, buckets) = (brick.join(DOT_DIR), VecDeque::new(), VecDeque::new());
-        Walker { dot, areas, position: Some(from), flat: Window::new(), handles, outer: None, buckets }
+        Walker { dot, areas, position: Some(from), flat: Window::new(), handles, outer: None, buckets, detours: None }
+    }
+
+    /// From now on, a damaged directory of handles is no error, and counts as having these objects.
+    pub fn skip_damage(&mut self, detours: Arc<Detours>) {
+        self.detours = Some(detours);
     }
 
     /// Everything below this gfid has been returned. `None` at the end.
@@ -173,25 +183,41 @@ impl Walker {
         if ![Area::Files, Area::Dirs, Area::Orphans].iter().any(|area| self.areas.contains(area)) {
             return Ok(true);
         }
+        let detours = self.detours.as_deref();
+        let subdirs = |path: &str, prefix: &[u8]| -> Result<BTreeSet<u8>, Errno> {
+            let hidden = |error| Ok(hidden(detours, prefix, error)?.iter().map(|it| it.gfid.0[prefix.len()]).collect());
+            numbered(dot, path).or_else(hidden)
+        };
         let outer = match &mut self.outer {
             Some(outer) => outer,
-            unlisted => unlisted.insert(numbered(dot, "handles")?.filter(|first| *first >= from.0[0]).collect()),
+            unlisted => {
+                unlisted.insert(subdirs("handles", &[])?.into_iter().filter(|first| *first >= from.0[0]).collect())
+            }
         };
         for _ in 0..BUCKETS_PER_STEP.get() {
             if self.handles.len() > max {
                 break;
             } else if let Some(bucket) = self.buckets.front() {
-                let all = read_bucket(dot, *bucket)?.into_iter();
+                let all = read_bucket(dot, *bucket).or_else(|error| hidden(detours, bucket, error))?.into_iter();
                 self.handles.extend(all.filter(|it| it.gfid >= from && self.areas.contains(&it.area)));
                 self.buckets.pop_front();
             } else if let Some(&first) = outer.front() {
-                let all = numbered(dot, &format!("handles/{first:02x}"))?.map(|second| [first, second]);
+                let all = subdirs(&format!("handles/{first:02x}"), &[first])?.into_iter().map(|second| [first, second]);
                 self.buckets = all.filter(|bucket| bucket[..] >= from.0[..2]).collect();
                 outer.pop_front();
             }
         }
         Ok(outer.is_empty() && self.buckets.is_empty())
     }
+}
+
+/// The objects below a directory of `handles` whose listing has failed. Their gfids begin with `prefix`.
+fn hidden(detours: Option<&Detours>, prefix: &[u8], error: Errno) -> Result<Vec<Found>, Errno> {
+    let mut first = Walker::START;
+    first.0[..prefix.len()].copy_from_slice(prefix);
+    let all = detours.filter(|_| is_damage(error)).ok_or(error)?.range(first..);
+    let all = all.map(|(gfid, it)| Found { gfid: *gfid, area: if it.is_dir { Area::Dirs } else { Area::Files } });
+    Ok(all.take_while(|it| it.gfid.0.starts_with(prefix)).collect())
 }
 
 fn list(dir: &File, path: &str) -> Result<fs::Entries, Errno> {
@@ -208,9 +234,9 @@ fn names_in(dot: &File, path: &str) -> Result<Vec<Vec<u8>>, Errno> {
 }
 
 /// The subdirectories that are named after a byte, in ascending order.
-fn numbered(dot: &File, path: &str) -> Result<impl Iterator<Item = u8> + use<>, Errno> {
+fn numbered(dot: &File, path: &str) -> Result<BTreeSet<u8>, Errno> {
     let number = |name: &Vec<u8>| u8::from_str_radix(str::from_utf8(name).ok()?, 16).ok();
-    Ok(names_in(dot, path)?.iter().filter_map(number).collect::<std::collections::BTreeSet<u8>>().into_iter())
+    Ok(names_in(dot, path)?.iter().filter_map(number).collect())
 }
 
 fn read_bucket(dot: &File, bucket: [u8; 2]) -> Result<Vec<Found>, Errno> {

@@ -1,5 +1,6 @@
 //! Lists a directory in bounded steps. A name that exists throughout is returned once. Access times do not change.
 
+use super::damage::list_readable;
 use super::list;
 use super::window::Window;
 use crate::format::DOT_DIR;
@@ -44,12 +45,18 @@ pub struct Names {
     dir: Option<Arc<File>>,
     claims: Option<PathBuf>,
     unread: Option<Vec<Entries>>,
+    skips_damage: bool,
 }
 
 impl Names {
     /// The physical names of a directory that `HealStore::dir_to_list` has opened. This does not use the disk.
     pub fn new(gfid: Gfid, dir: Option<Arc<File>>) -> Names {
-        Names { gfid, dir, claims: None, unread: None }
+        Names { gfid, dir, claims: None, unread: None, skips_damage: false }
+    }
+
+    /// Says whether damaged blocks are left out instead of failing the listing.
+    pub fn skipping_damage(self, skips_damage: bool) -> Names {
+        Names { skips_damage, ..self }
     }
 
     /// Adds the names that have claims. A name that has both comes twice, unless the names are `sorted`.
@@ -89,6 +96,7 @@ impl Names {
 
     fn open(&self) -> Result<Vec<Entries>, Errno> {
         let claims = self.claims.as_ref().map(File::open).transpose()?;
+        let list = if self.skips_damage { list_readable } else { list };
         let listings =
             [claims.map(|claims| list(&claims, &self.gfid.hex())), self.dir.as_ref().map(|dir| list(dir, "."))];
         listings.into_iter().flatten().filter(|listing| !matches!(listing, Err(Errno::ENOENT))).collect()
@@ -104,6 +112,11 @@ pub struct SortedNames {
 }
 
 impl SortedNames {
+    /// Leaves out damaged blocks from now on.
+    pub fn skip_damage(&mut self) {
+        self.names.skips_damage = true;
+    }
+
     /// The last name that was returned.
     pub fn position(&self) -> &[u8] {
         &self.after

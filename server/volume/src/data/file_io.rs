@@ -91,6 +91,8 @@ pub fn release(state: &mut State, asker: Asker, object: ObjectRef) -> FopReply {
 pub fn read(state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u64, u32)) -> Progress {
     let opened = state.set(object.home).and_then(|engine| {
         let ctime = engine.store().meta(&object.gfid)?.ctime;
+        // This is no error of the disk.
+        engine.store().refuse_stand_in(&object.gfid)?;
         Ok((engine.store().open_file(&object.gfid).inspect_err(|error| engine.read_error().note(*error))?, ctime))
     });
     let (file, ctime) = match opened {

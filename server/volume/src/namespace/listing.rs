@@ -235,6 +235,7 @@ fn find_names(state: &mut State, ask: Ask, directory: Gfid, after: u64) -> Resul
     }
     let read = next_read();
     let store = state.set(set)?.store();
+    store.refuse_stand_in(&directory)?;
     if let Some(reader) = store.large_dir_reader(&directory)? {
         if ask.is_prefetch {
             // Sorting a million names for the sake of a few lookups would cost more than it can save.

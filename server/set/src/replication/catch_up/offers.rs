@@ -40,17 +40,22 @@ pub fn send_or_offer(engine: &mut SetEngine, heal: Heal, key: &Key) -> Option<Ha
     }))
 }
 
-/// On the primary: sends the states of names. An unreadable one fails later, in a step of its own.
+/// On the primary: sends the states of names. If one cannot be read, the step fails, because the replica would take
+/// its own name out.
 pub fn offer_names(engine: &mut SetEngine, heal: Heal, names: Vec<Key>) {
     let Heal { peer, stream, position } = heal;
+    let mut failure = None;
     let mut state_of = |name: &Key| {
-        let (_, state) = heal::read(engine, heal, name).ok()?;
+        let (_, state) = heal::read(engine, heal, name).map_err(|error| failure = Some((name.clone(), error))).ok()?;
         let Some((gfid, Kind::Directory)) = engine.store.object_in(&state) else { return Some(state) };
         // After a power loss, a heal in flight may have read a wrong place from the directory's handle.
         let plan = &heal::stream_of(engine, heal)?.plan;
         (!plan.lost_removals.on_primary || !plan.dirty().has_object(&gfid)).then_some(state)
     };
     let states: Vec<Option<Bytes>> = names.iter().map(&mut state_of).collect();
+    if let Some((name, error)) = failure {
+        return heal::fail_read(engine, heal, &name, error);
+    }
     let Some(replica) = engine.replica_mut() else { return };
     names.iter().for_each(|name| replica.catch_up.jobs.count(peer, name, 0));
     let offer = Offer::Names(names.into_iter().zip(states).collect());

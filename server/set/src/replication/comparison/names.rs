@@ -8,6 +8,7 @@ use brickfs_common::name::Name;
 use brickfs_replication::key::Key;
 use brickfs_store::heal::OpenDir;
 use brickfs_store::limit::Limit;
+use brickfs_store::unreadable::is_damage;
 use brickfs_store::walker::{Area, Found, Names, Walker};
 
 /// A name costs two seeks: one for its inode, and one for its handle.
@@ -36,18 +37,31 @@ fn try_open(brick: &mut impl Brick, dir: &Gfid) -> Result<Result<OpenDir, Errno>
     }
 }
 
+/// Succeeds if a listing has failed at damage on a working disk. The brick reports that, and its listings skip damage from
+/// now on. What they miss is found in those of the other replicas.
+pub(super) fn note_damage(brick: &mut impl Brick, error: Errno) -> Result<(), Stop> {
+    let noted =
+        brick.with(|store| (is_damage(error) && store.check_disk().is_ok()).then(|| store.note_needs_fsck()))?;
+    noted.ok_or(error.into())
+}
+
 /// Answers `Ask::List`, in the order of the disk.
 pub(super) fn list(brick: &mut impl Brick, kept: &mut Option<Listing>, dir: Gfid, number: u64) -> Result<Reply, Stop> {
     let mut names = match kept.take().filter(|listing| listing.dir == dir) {
         _ if number == 0 => match try_open(brick, &dir)? {
-            Ok(opened) => Names::new(dir, opened).with_claims(&brick.path()?),
+            Ok(opened) => Names::new(dir, opened)
+                .with_claims(&brick.path()?)
+                .skipping_damage(brick.with(|store| store.needs_fsck())?),
             Err(_) => return Ok(Reply::Unreadable),
         },
         Some(listing) if listing.number == number => return Ok(Reply::Names(kept.insert(listing).page.clone())),
         Some(listing) if listing.number + 1 == number => listing.names,
         _ => return Ok(Reply::Lost),
     };
-    let page = names.step(PAGE_NAMES.get())?.unwrap_or_default();
+    let page = match names.step(PAGE_NAMES.get()) {
+        Ok(page) => page.unwrap_or_default(),
+        Err(error) => return note_damage(brick, error).map(|()| Reply::Lost),
+    };
     Ok(Reply::Names(kept.insert(Listing { dir, names, number, page }).page.clone()))
 }
 

@@ -92,7 +92,12 @@ impl Objects {
         let mut work = Work { scanner: brick.scanner()?, checksums, effort: 0, bytes: 0, begun: Instant::now() };
         while self.until().is_some() && self.digested.len() < PORTION_OBJECTS.get() && !work.is_enough() {
             if self.listed.is_empty() {
-                self.listed = self.walker.step(PORTION_OBJECTS.get())?.into();
+                let found = self.walker.step(PORTION_OBJECTS.get()).or_else(|error| {
+                    names::note_damage(brick, error)?;
+                    self.walker.skip_damage(Default::default());
+                    self.walker.step(PORTION_OBJECTS.get()).map_err(Stop::from)
+                });
+                self.listed = found?.into();
                 work.effort += WALK_EFFORT;
             } else {
                 self.digest_group(brick, &mut work)?;
@@ -141,7 +146,11 @@ impl Objects {
     /// `None` if there are no names. The digest does not depend on their order.
     fn names(&self, brick: &mut impl Brick, work: &mut Work, gfid: Gfid, dir: OpenDir) -> Result<Option<Inside>, Stop> {
         let mut listing = Names::new(gfid, dir).with_claims(&brick.path()?);
-        let Some(mut names) = listing.step(SMALL_DIR_NAMES.get() + 1)? else { return Ok(None) };
+        let mut names = match listing.step(SMALL_DIR_NAMES.get() + 1) {
+            Ok(Some(names)) => names,
+            Ok(None) => return Ok(None),
+            Err(error) => return names::note_damage(brick, error).map(|()| Some(Inside::ManyNames(0))),
+        };
         let mut count = names.len() as u64;
         work.effort += count;
         if names.len() > SMALL_DIR_NAMES.get() {

@@ -18,7 +18,7 @@ use brickfs_common::membership::set::Standing;
 use brickfs_common::stripes::with_piece;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_common::volume_spec::has_checksums;
-use brickfs_replication::heal::agreement::loses_nothing;
+use brickfs_replication::heal::agreement::{is_lost, loses_nothing};
 use brickfs_replication::heal::portion::{Suspect, compare_portions, share_done};
 use brickfs_replication::heal::verdict::{Aspect, KeyState, find_differences};
 use brickfs_replication::key::{Key, TO_END};
@@ -177,7 +177,8 @@ impl Comparing {
         // The primary answers an ordered query first. It may have changed since the start.
         let primary = states.first().filter(|_| self.idle.is_none()).map_or(self.source, |(brick, _)| *brick);
         match &self.change {
-            Some(change) if loses_nothing(states, |brick| change.keeps(brick, primary)) => Vec::new(),
+            Some(change) if change.loses_nothing(states, primary) => Vec::new(),
+            _ if is_lost(states) => Vec::new(),
             _ => find_differences(states),
         }
     }
@@ -379,6 +380,9 @@ impl Comparing {
         if suspect.is_object {
             let key = Key::Object { gfid };
             let states = self.compare_exactly(std::slice::from_ref(&key))?.pop().unwrap_or_default();
+            if is_lost(&states) {
+                return self.look_into_names(suspect);
+            }
             let is_other = |state: &KeyState| state.is_damaged || state.aspects.first() != states[0].1.aspects.first();
             let is_missing = states.iter().any(|(_, state)| is_other(state));
             // If the missing replica is the one to be given up, the data of the others still has to agree.

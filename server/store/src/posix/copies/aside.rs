@@ -1,6 +1,7 @@
 //! What a hand has put into a brick, or robbed of its record, out of the way of a heal: kept in `.brickfs/aside`, never deleted.
 
 use super::PosixStore;
+use super::unreadable::rebuild;
 use crate::format::DOT_DIR;
 use crate::fs::{self, File};
 use crate::posix::apply::unless;
@@ -15,6 +16,9 @@ const NAME_PART_MAX: usize = 200;
 
 /// Moves an entry of a directory away.
 pub(super) fn put_aside(store: &mut PosixStore, dir: &File, name: &[u8], problem: &str) -> Result<(), Errno> {
+    if rebuild::is_stub(dir, name) {
+        return rebuild::discard(store, dir, name);
+    }
     let path = format!("{DOT_DIR}/aside");
     unless(fs::mkdirat(&store.root, path.as_str(), Mode::RWXU), Sys::EXIST)?;
     let aside = open_dir(&store.root, path.as_bytes())?;

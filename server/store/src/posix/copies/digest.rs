@@ -4,7 +4,7 @@
 use super::data::{Extent, read_extents};
 use super::entry::{self, EntryState};
 use super::object::{self, ObjectState};
-use super::{Content, PIECE_MAX_BYTES, PosixStore, place};
+use super::{Content, PIECE_MAX_BYTES, PosixStore, place, unreadable};
 use crate::format::DOT_DIR;
 use crate::fs::{self, File};
 use crate::posix::ranges::Disk;
@@ -59,10 +59,13 @@ pub fn describe(store: &mut PosixStore, key: &Key) -> KeyState {
         },
         Key::Entry { .. } | Key::Object { .. } | Key::Touch { .. } => Ok(describe_alike(&read_alike(store, key)?)),
     });
-    match described {
-        Ok(aspects) => KeyState { aspects, is_damaged: false },
-        Err(error) => KeyState { aspects: vec![(what_of(key), describe_error(key, error))], is_damaged: true },
-    }
+    let metadata = unreadable::aspect(store, key, described.is_err());
+    let value = match (described, &metadata) {
+        (Ok(aspects), None) => return KeyState { aspects, is_damaged: false },
+        (Ok(_), Some((_, stand_in))) => stand_in.clone(),
+        (Err(error), _) => describe_error(key, error),
+    };
+    KeyState { aspects: std::iter::once((what_of(key), value)).chain(metadata).collect(), is_damaged: true }
 }
 
 /// What a read of a file depends on beside its data, which are not looked at, and the file; `None`: there is none. An
@@ -81,7 +84,7 @@ pub fn see_file(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<(FileSeen,
 }
 
 /// What is found damaged here is an answer, not news for `volume status`.
-fn quietly<R>(store: &mut PosixStore, look: impl FnOnce(&mut PosixStore) -> R) -> R {
+pub(super) fn quietly<R>(store: &mut PosixStore, look: impl FnOnce(&mut PosixStore) -> R) -> R {
     let before = std::mem::replace(&mut store.is_redoing, true);
     let found = look(store);
     store.is_redoing = before;
@@ -249,7 +252,7 @@ fn describe_alike(Alike { content, is_apart }: &Alike) -> Vec<(String, String)> 
             }
             (None, _) => vec![aspect("object", NOTHING.to_owned())],
         },
-        Content::Data(_) => Vec::new(),
+        Content::Data(_) | Content::UnknownEntry { .. } => Vec::new(),
     }
 }
 

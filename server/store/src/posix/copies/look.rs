@@ -2,6 +2,7 @@
 //! past the store and its lock: what changes meanwhile is looked at again, in the order of effects.
 
 use super::digest::{self, digest_of_nothing, digest_range};
+use super::unreadable::rebuild;
 use super::walk::{all_data, each_name};
 use super::{PosixStore, object, place};
 use crate::BrickStore as _;
@@ -12,6 +13,7 @@ use crate::posix::dirs::limbo_gfid;
 use crate::posix::parts;
 use crate::posix::ranges::Disk;
 use crate::posix::{dir_handle_path, errno, handle_path, open_beneath, open_dir};
+use crate::unreadable::is_damage;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -122,6 +124,10 @@ impl Looker {
         match opened {
             Ok(file) => Ok(Some(file)),
             Err(Errno::ENOENT) => Ok(None),
+            // Its object counts as damaged, so the comparison looks at it and goes on.
+            Err(error) if is_damage(error) && rebuild::is_stuck(&self.handles, handle_path(gfid).as_bytes()) => {
+                Ok(None)
+            }
             Err(error) => Err(error),
         }
     }

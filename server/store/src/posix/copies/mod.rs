@@ -12,6 +12,7 @@
 //! - `transfer`: copies the image of a snapshot to another brick;
 //! - `aside`: what a hand has put in the way;
 //! - `keeping`: files whose deletion the primary cannot prove;
+//! - `unreadable`: objects and names that one of the bricks cannot read;
 //! - `walk`: all keys, those that changed after a time, space;
 //! - `digest`, `look`: what members are compared by, key by key and portion by portion.
 //!
@@ -37,6 +38,7 @@ mod object;
 pub(super) mod offer;
 mod place;
 pub mod transfer;
+pub(super) mod unreadable;
 pub mod walk;
 
 #[cfg(test)]
@@ -75,6 +77,10 @@ enum Content {
     Entry(EntryState),
     /// `None`: no file is here.
     Data(Option<DataState>),
+    /// From cluster version 9: the source cannot tell what a name leads to. Without `exists`, it may be absent too.
+    UnknownEntry {
+        exists: bool,
+    },
 }
 
 impl Content {
@@ -185,7 +191,7 @@ pub fn object_in(content: &[u8]) -> Option<(Gfid, Kind)> {
     match Content::decode(content).ok()? {
         Content::Entry(entry) => entry.object.map(|(gfid, kind)| (Gfid(gfid), kind)),
         Content::Object(content) => Meta::decode(&content.object?.record).ok().map(|meta| (meta.gfid, meta.kind)),
-        Content::Data(_) => None,
+        Content::Data(_) | Content::UnknownEntry { .. } => None,
     }
 }
 
@@ -213,8 +219,9 @@ pub fn lacks_object(store: &mut PosixStore, gfid: &Gfid) -> bool {
 /// Whether a content is that of a file with a size or with reserved space, of which not one byte is here.
 pub fn lacks_data(store: &mut PosixStore, gfid: &Gfid, content: &[u8]) -> bool {
     let Ok((Content::Object(content), reserved, _)) = Content::decode_with(content) else { return false };
-    content.object.is_some_and(|object| object.size > 0 || reserved.is_some())
-        && !matches!(data::read_data(store, gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
+    content.object.is_some_and(|object| (object.size > 0 || reserved.is_some()) && !unreadable::is_stand_in(&object))
+        && (!matches!(data::read_data(store, gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
+            || unreadable::has_stand_in(store, gfid))
 }
 
 /// Makes this brick the same as the one that `content` was read from. EPROTO for what nobody writes.
@@ -222,6 +229,16 @@ pub fn take_over(store: &mut PosixStore, key: &Key, content: &[u8]) -> Result<()
     let (content, reserved, damage) = Content::decode_with(content)?;
     match (key, content) {
         (Key::Entry { parent, name }, Content::Entry(state)) => entry::take_entry(store, parent, name, &state),
+        (Key::Entry { parent, name }, Content::UnknownEntry { exists }) => {
+            unreadable::target::take_unknown_entry(store, (parent, name), exists)
+        }
+        (Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. }, Content::Object(content))
+            if content.object.as_ref().is_some_and(unreadable::is_stand_in) =>
+        {
+            unreadable::target::take_stand_in(store, gfid, content.object.ok_or(Errno::EPROTO)?)
+        }
+        // The heal that replaces a stand-in asks for all its data.
+        (Key::Data { gfid, .. }, Content::Data(_)) if unreadable::has_stand_in(store, gfid) => Ok(()),
         (Key::Object { gfid } | Key::Touch { gfid }, Content::Object(content)) => {
             object::take_object(store, gfid, &content)
         }

@@ -108,6 +108,9 @@ pub fn read_xattrs(path: &[u8]) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
 
 /// Where a file or symbolic link is kept: true in `orphans`, or as a filed part.
 pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<bool>, Errno> {
+    if let Some(detour) = store.unreadable.detour(gfid) {
+        return Ok((!detour.is_dir).then_some(false));
+    }
     for ((dir, name), is_orphan) in
         [((&store.handles, handle_path(gfid)), false), (parts::orphan_place(store, gfid), true)]
     {
@@ -122,6 +125,10 @@ pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<b
 
 /// A path to an object, parked ones too; `None` if it is not here.
 pub(super) fn reach(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Reached>, Errno> {
+    if let Some(detour) = store.unreadable.detour(gfid).cloned() {
+        let dir = store.dir(&detour.parent)?;
+        return Ok(Some(Reached { path: proc_path(&dir, &detour.name), _dir: Some(dir) }));
+    }
     let path = match file_is_orphan(store, gfid)? {
         Some(true) => parts::orphan_path(store, gfid),
         Some(false) => proc_path(&store.handles, handle_path(gfid).as_bytes()),

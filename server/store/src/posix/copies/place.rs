@@ -3,6 +3,7 @@
 //! (`heal_limbo`).
 
 use super::object::{self, ObjectState};
+use super::unreadable::rebuild;
 use super::{GONE_XATTR, PosixStore, aside, check_place, keeping};
 use crate::fs::{self, File};
 use crate::posix::apply::{UTIME_OMIT, unless};
@@ -148,7 +149,7 @@ fn make_dir_in_limbo(store: &mut PosixStore, meta: &Meta) -> Result<(), Errno> {
 }
 
 /// The parent of a directory may come later than the directory: its own key makes it whole.
-fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<File>, Errno> {
+pub(super) fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<File>, Errno> {
     replace_lost_records(store, gfid)?;
     if let Some(dir) = any_dir(store, gfid)? {
         return Ok(dir);
@@ -243,6 +244,7 @@ pub(super) fn put_dir_at(store: &mut PosixStore, gfid: &Gfid, place: &Place) -> 
     store.put_dir_handle(gfid, &limbo_gfid(), name.as_bytes())?;
     match moved {
         Err(Sys::EXIST | Sys::NOTEMPTY | Sys::INVAL) => Ok(false),
+        Err(_) if rebuild::is_stuck(&parent, &place.name) => Ok(false),
         other => other.map(|()| true).map_err(errno),
     }
 }

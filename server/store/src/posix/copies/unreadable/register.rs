@@ -1,0 +1,155 @@
+//! Knows the paths of a brick's stand-ins and unreadable names.
+//!
+//! `.brickfs/stand-ins/<gfid>` is a symlink with the last known place of a stand-in. It is only a hint: the flag in the record
+//! decides, lookups correct the place, and `paths` deletes outdated links. Unreadable names are kept in memory.
+
+use super::super::{PosixStore, look, object, peek_name, walk};
+use super::{is_part, rebuild};
+use crate::BrickStore as _;
+use crate::condition::BrickCondition as _;
+use crate::format::DOT_DIR;
+use crate::fs::{self, File};
+use crate::posix::apply::{put_symlink, unless};
+use crate::posix::records::{dir_handle_text, read_dir_handle};
+use crate::posix::{ReadError, open_dir, read_names};
+use crate::unreadable::is_damage;
+use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_records::meta::Meta;
+use brickfs_replication::key::Key;
+use rustix::fs::{AtFlags, OFlags};
+use rustix::io::Errno as Sys;
+use std::collections::BTreeSet;
+
+const DIR: &str = "stand-ins";
+/// The unreadable names that are remembered, and the links that one call of `paths` reads.
+const NAMES_MAX: usize = 1_024;
+
+#[derive(Default)]
+pub(super) struct Register {
+    unreadable: BTreeSet<(Gfid, Vec<u8>)>,
+    /// The brick has had a stand-in. Other bricks do no work for them.
+    is_used: bool,
+    is_sealed: bool,
+}
+
+/// Call it when the brick opens.
+pub(in crate::posix) fn load(store: &mut PosixStore, is_sealed: bool) {
+    let is_used = !is_sealed && open_dir(&store.root, format!("{DOT_DIR}/{DIR}").as_bytes()).is_ok();
+    store.unreadable.register = Register { unreadable: BTreeSet::new(), is_used, is_sealed };
+}
+
+fn open(store: &mut PosixStore) -> Result<File, Errno> {
+    rebuild::own_dir(store, DIR).inspect(|_| store.unreadable.register.is_used = true)
+}
+
+/// Call it before an object becomes a stand-in.
+pub(super) fn add(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
+    let added = fs::symlinkat(&open(store)?, gfid.hex(), b"?");
+    store.unreadable.news.may_differ |= added.is_ok();
+    unless(added, Sys::EXIST)
+}
+
+pub(super) fn note_unreadable(store: &mut PosixStore, parent: &Gfid, name: &[u8]) {
+    let super::Unreadable { register, news, .. } = &mut store.unreadable;
+    news.has_met_damage = true;
+    news.may_differ |= register.unreadable.len() < NAMES_MAX && register.unreadable.insert((*parent, name.to_vec()));
+}
+
+/// Takes the result of a lookup in `dir`.
+pub(in crate::posix) fn note_lookup(
+    store: &mut PosixStore,
+    (dir, parent, name): (&File, &Gfid, &[u8]),
+    found: &Result<Option<Meta>, ReadError>,
+) {
+    let known = &mut store.unreadable.register.unreadable;
+    let is_unreadable = match found {
+        Ok(meta) => {
+            if !known.is_empty() {
+                known.remove(&(*parent, name.to_vec()));
+            }
+            return meta.iter().for_each(|meta| note_place(store, meta, (parent, name)));
+        }
+        Err(ReadError::Errno(error)) => is_damage(*error),
+        Err(ReadError::Damaged(_)) => known.contains(&(*parent, name.to_vec())) || rebuild::is_stub(dir, name),
+    };
+    if is_unreadable && !store.is_redoing && store.has_cluster_9() {
+        note_unreadable(store, parent, name);
+    }
+}
+
+fn note_place(store: &mut PosixStore, meta: &Meta, (parent, name): (&Gfid, &[u8])) {
+    if meta.is_stand_in() && !store.unreadable.register.is_sealed {
+        let text = dir_handle_text(parent, name);
+        // The next lookup tries again.
+        open(store).and_then(|dir| put_symlink(&store.tmp, &dir, meta.gfid.hex().as_bytes(), &text)).ok();
+    }
+}
+
+/// Call it when a name has got an object.
+pub(in crate::posix) fn note_name(store: &mut PosixStore, parent: &Gfid, name: &[u8]) {
+    if store.unreadable.register.is_used
+        && let Ok(dir) = store.dir(parent)
+        && let Ok(Some(meta)) = store.read_meta_at(&fs::proc_path(&dir, name))
+    {
+        note_place(store, &meta, (parent, name));
+    }
+}
+
+/// A heal has replaced a key.
+pub(super) fn note_healed(store: &mut PosixStore, key: &Key) {
+    forget(store, key);
+    if let Key::Entry { parent, name } = key {
+        note_name(store, parent, name);
+    }
+}
+
+/// Withdraws the reports that a key is damaged.
+pub(in crate::posix) fn forget(store: &mut PosixStore, key: &Key) {
+    if store.damage.is_empty() && store.unreadable.register.unreadable.is_empty() {
+        return;
+    }
+    let start = match key {
+        Key::Entry { parent, name } => {
+            store.unreadable.register.unreadable.remove(&(*parent, name.clone()));
+            format!("{} in directory {parent}: ", store.shown_path(parent, name))
+        }
+        Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => format!("object {gfid}: "),
+    };
+    store.damage.retain(|line| !line.starts_with(&start));
+}
+
+/// See `UnreadableStore::unreadable_paths`.
+pub(super) fn paths(store: &mut PosixStore, max: usize) -> Result<Vec<String>, Errno> {
+    let names = Vec::from_iter(store.unreadable.register.unreadable.iter().take(max).cloned());
+    let mut paths = BTreeSet::from_iter(names.iter().map(|(parent, name)| look::path_in_volume(store, parent, name)));
+    if store.unreadable.register.is_used {
+        let dir = open(store)?;
+        for link in read_names(&dir, OFlags::NOATIME, false, NAMES_MAX)? {
+            let Some(gfid) = walk::id_of(&link).filter(|_| paths.len() < max) else { continue };
+            match path_of(store, &dir, &gfid).unwrap_or_else(|_| Some(format!("<{gfid}>"))) {
+                Some(path) => _ = paths.insert(path),
+                None => unless(fs::unlinkat(&dir, &link[..], AtFlags::empty()), Sys::NOENT)?,
+            }
+        }
+    }
+    Ok(paths.into_iter().collect())
+}
+
+/// `None` unless the object is a stand-in that programs can reach.
+fn path_of(store: &mut PosixStore, links: &File, gfid: &Gfid) -> Result<Option<String>, Errno> {
+    let Some((meta, _)) = object::record_here(store, gfid)?.filter(|(meta, _)| meta.is_stand_in()) else {
+        return Ok(None);
+    };
+    let path = if meta.kind == Kind::Directory {
+        look::path_of_dir(store, gfid).map(|path| format!("{}/", path.trim_end_matches('/')))
+    } else if store.link_count(gfid)? == 0 && !is_part(store, gfid) {
+        return Ok(None);
+    } else {
+        let place = fs::readlinkat(links, gfid.hex()).ok().and_then(|text| read_dir_handle(&text));
+        let place = place.filter(|(parent, name)| peek_name(store, parent, name) == Ok(Some(*gfid)));
+        place.map(|(parent, name)| look::path_in_volume(store, &parent, &name))
+    };
+    Ok(path.or_else(|| Some(format!("<{gfid}>"))))
+}

@@ -1,0 +1,55 @@
+//! What a replica needs from its store when inodes, directories or records cannot be read although the disk works.
+//!
+//! A heal copies such an object as a *stand-in*: an object with the same gfid and the flag `IS_STAND_IN`. It can be looked
+//! up, renamed and deleted, but reading it gives EIO. `posix::copies::unreadable` does the work.
+
+use crate::walker::Detours;
+use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_replication::key::Key;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Whether damaged metadata can cause this error. Only `BrickStore::check_disk` tells that from a failed disk.
+pub fn is_damage(error: Errno) -> bool {
+    // A directory without a record gives ENODATA, and a stub in a directory's place gives ENOTDIR.
+    matches!(error.0, libc::EIO | libc::EUCLEAN | libc::EBADMSG | libc::ENODATA | libc::ENOTDIR)
+}
+
+/// What has happened since the last `UnreadableStore::take_news`.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct News {
+    /// A request or a heal has met something unreadable.
+    pub has_met_damage: bool,
+    /// Another replica may have something that this brick has turned out to lack.
+    pub may_differ: bool,
+}
+
+/// The part of a store that deals with unreadable objects and their stand-ins.
+pub trait UnreadableStore {
+    /// EIO if the object is a stand-in.
+    fn refuse_stand_in(&mut self, gfid: &Gfid) -> Result<(), Errno>;
+    /// Whether the object or the name of a key gives an error of `is_damage`. Data is not read.
+    fn is_unreadable(&mut self, key: &Key) -> bool;
+    /// Whether a key is the name of a file that BrickFS has not created.
+    fn is_foreign(&mut self, key: &Key) -> bool;
+    /// As `HealStore::read_key`, except that what a stand-in lacks does not count as deleted.
+    fn read_for_heal(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno>;
+    /// The best state that can be sent for an unreadable key. A name may lead to one of the `unsent` objects.
+    fn read_around_damage(&mut self, key: &Key, max_bytes: usize, unsent: &[Gfid]) -> Result<(Key, Bytes), Errno>;
+    /// Flags a directory that cannot be listed in full as a stand-in.
+    fn mark_incomplete(&mut self, dir: &Gfid) -> Result<(), Errno>;
+    /// Lets heals reach these objects by their names. Returns whether a walk may now skip damaged buckets.
+    fn set_detours(&mut self, detours: Arc<Detours>) -> bool;
+    /// Sets the map by which the home of an unreadable directory is guessed.
+    fn set_map(&mut self, map: &Arc<VolumeMap>);
+    /// Records damage that only a repair of the file system removes.
+    fn note_needs_fsck(&mut self);
+    /// Whether this process has met such damage.
+    fn needs_fsck(&self) -> bool;
+    /// Returns the news and clears them.
+    fn take_news(&mut self) -> News;
+    /// The paths of up to `max` stand-ins and unreadable names.
+    fn unreadable_paths(&mut self, max: usize) -> Result<Vec<String>, Errno>;
+}
