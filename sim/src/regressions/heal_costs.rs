@@ -59,7 +59,7 @@ fn create_files(stage: &Stage, count: usize) -> Vec<(Entry<'static>, ObjectRef)>
 }
 
 /// Does what `volume reset-brick` does to a backup of set 0.
-fn reset_brick(stage: &Stage, node: usize) {
+pub(super) fn reset_brick(stage: &Stage, node: usize) {
     let set = &stage.map().sets[0];
     let (brick, incarnation) = (set.members[node].brick, set.members[node].incarnation);
     let set = SetAt { volume: super::super::manager::VOLUME, set: set.id, epoch: set.epoch };

@@ -30,4 +30,5 @@ mod syncs;
 mod two_nodes;
 mod unequal_disks;
 mod unlogged_removals;
+mod unreadable_files;
 mod unverified;
