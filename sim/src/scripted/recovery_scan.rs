@@ -1,7 +1,10 @@
 //! Objects that a power loss leaves without a name go to `lost+found`, or are deleted if they are empty (N3; PROTOCOL 8, 19).
 
 use super::support::*;
+use crate::disk::brick_path;
 use brickfs_common::fop::Making;
+use brickfs_set::replication::status::needs_scan;
+use brickfs_store::fs;
 use brickfs_volume::PeerCall;
 use brickfs_volume::rebalance::calls::Call;
 
@@ -263,4 +266,29 @@ fn a_count_from_the_scan_does_not_replace_a_newer_one() {
         assert_eq!(stage.stat(outer).unwrap().nlink, 3);
         stage.release(passes);
     });
+}
+
+#[test]
+fn a_synced_file_whose_name_a_repair_has_dropped_is_rescued_without_another_replica() {
+    for replicas in 1..=2 {
+        play_unchecked(volume(1, replicas), |stage| {
+            let file = stage.create((ROOT, "file"));
+            stage.run(write_sync(file, 0, b"synced"));
+            stage.run_flushes(true);
+            (1..replicas).for_each(|node| stage.kill(node));
+            stage.until(|| stage.in_sync(0) == [0]);
+            // A restart would repeat the last effect.
+            stage.create((ROOT, "other"));
+            stage.sleep(16_000);
+            stage.kill(0);
+            stage.cluster.nodes[0].disks.as_operator(|| fs::remove_file(brick_path(0, 0).join("file"))).unwrap();
+            stage.lose_power(0, Kept::Everything);
+            stage.boot(0);
+            stage.sleep(30_000);
+            assert_eq!(stage.find((stage.find(LOST_AND_FOUND).unwrap(), &file.gfid.to_string())), Ok(file));
+            assert_eq!(stage.read(file), b"synced");
+            let server = stage.process(0).server().unwrap().volume;
+            assert!(!needs_scan(server.lock().brick(SetId(0)).unwrap()));
+        });
+    }
 }

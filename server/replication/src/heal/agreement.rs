@@ -15,7 +15,8 @@ fn contents(state: &KeyState) -> impl Iterator<Item = (&str, &str)> {
     aspects.map(|aspect| if aspect == ("object", "transaction") { ("object", NOTHING) } else { aspect })
 }
 
-pub(super) fn is_nothing(state: &KeyState) -> bool {
+/// Whether a replica has nothing of a key.
+pub fn is_nothing(state: &KeyState) -> bool {
     contents(state).next().is_some_and(|(_, value)| value == NOTHING)
 }
 

@@ -1,6 +1,7 @@
 //! `lost+found` in the volume's root, as with fsck(8). An object that a power loss has left without a name is linked there
 //! under its gfid. Its owner can move or remove it like any other.
 
+use super::nameless;
 use crate::namespace::lookup::Seen;
 use crate::namespace::{directories, lookup, rename, transaction};
 use crate::{PeerCall, PeerReply, Volume};
@@ -9,7 +10,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
-use brickfs_records::effect::{Claim, NewObject, Place, Step};
+use brickfs_records::effect::{Claim, NOWHERE, NewObject, Place, Step};
 use brickfs_records::meta::Meta;
 use brickfs_set::directories::touches;
 use brickfs_set::transactions::power_loss;
@@ -19,7 +20,8 @@ const LOST_AND_FOUND: &str = "lost+found";
 /// Its permission bits.
 const LOST_AND_FOUND_PERM: u32 = 0o700;
 
-/// Moves an object that is homed on `set` to `lost+found`; `None` if that cannot be now.
+/// Moves an object that is homed on `set` to `lost+found`; `None` if that cannot be now. A file without a name comes
+/// from `NOWHERE`.
 pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Result<Option<()>, Stop> {
     let Some(dir) = lost_and_found(volume, set).await? else { return Ok(None) };
     match directories::ensure_dir(volume, set, dir).await {
@@ -32,7 +34,11 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         let mut state = volume.lock();
         let now = state.now();
         let engine = state.set(set)?;
-        if engine.held().concerns(&meta.gfid) || !engine.store().bears(&meta.gfid, &from.parent(), &from.name)? {
+        let is_unchanged = match from == NOWHERE {
+            true => nameless::lost_file(engine, meta.gfid).is_some(),
+            false => engine.store().bears(&meta.gfid, &from.parent(), &from.name)?,
+        };
+        if engine.held().concerns(&meta.gfid) || !is_unchanged {
             return Ok(None);
         }
         // Somebody may be removing it, or have given the name to something.
@@ -40,14 +46,20 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         if !is_free || !matches!(engine.takes_entries(&dir.gfid)?, Ok(true)) {
             return Ok(None);
         }
-        let path = engine.store().shown_path(&from.parent(), &from.name);
         let gfid = meta.gfid;
-        tracing::warn!(%set, %gfid, "a power loss left {path} without a parent directory: it was moved to {LOST_AND_FOUND}");
-        let subdirs = i32::from(meta.kind == Kind::Directory);
-        let touched = engine.touch_steps(&[(from.parent(), -subdirs), (dir.gfid, subdirs)])?;
+        let (step, touched) = if from == NOWHERE {
+            tracing::warn!(%set, %gfid, "a file has lost its name: it was moved to {LOST_AND_FOUND}");
+            (Step::Link { gfid: gfid.0, place: to.clone() }, engine.touch_steps(&[(dir.gfid, 0)])?)
+        } else {
+            let path = engine.store().shown_path(&from.parent(), &from.name);
+            tracing::warn!(%set, %gfid, "a power loss left {path} without a parent directory: it was moved to {LOST_AND_FOUND}");
+            let subdirs = i32::from(meta.kind == Kind::Directory);
+            let touched = engine.touch_steps(&[(from.parent(), -subdirs), (dir.gfid, subdirs)])?;
+            (Step::Move { gfid: gfid.0, from, to: to.clone(), replaced: None }, touched)
+        };
         // The new name may need a claim on another set, and no further pass of a scan has to follow.
-        power_loss::note_stray(engine, to.clone());
-        let mut steps = vec![Step::Move { gfid: meta.gfid.0, from, to, replaced: None }];
+        power_loss::note_stray(engine, to);
+        let mut steps = vec![step];
         steps.extend(touched);
         state.commit(set, None, now, steps, Default::default())?
     };

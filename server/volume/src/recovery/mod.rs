@@ -12,7 +12,7 @@
 
 pub(crate) mod lost_and_found;
 pub(crate) mod lost_copies;
-mod nameless;
+pub mod nameless;
 pub mod outbox;
 pub mod pending_scan;
 pub mod replay;
