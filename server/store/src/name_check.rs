@@ -22,6 +22,8 @@ static OPENINGS: AtomicU64 = AtomicU64::new(0);
 pub enum Stage {
     /// The volume's present files.
     Live,
+    /// The files of a replica to which the comparison has given no name back.
+    Nameless,
     /// The images with lower numbers than this.
     Images(u64),
 }
@@ -94,7 +96,8 @@ impl NameCheck {
     pub fn advance(&self, id: u64, next: Option<Stage>) -> io::Result<()> {
         self.change(|record| {
             if record.due.as_ref().is_some_and(|due| due.id == id) {
-                record.due = next.map(|stage| Due { id, stage, evidence: None });
+                let evidence = record.due.take().and_then(|due| due.evidence).filter(|_| next == Some(Stage::Nameless));
+                record.due = next.map(|stage| Due { id, stage, evidence });
             }
         })
     }

@@ -1,6 +1,9 @@
 //! Finds what a brick without replicas has lost, from the traces: handles without names, and checksums without files.
+//!
+//! A replica looks only for the first kind, after its comparison. A heal from it may have removed the same names from the
+//! other replicas, which are then equal.
 
-use super::Site;
+use super::{Site, has_recovered};
 use anyhow::ensure;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -9,6 +12,7 @@ use brickfs_store::checksums::frozen::RowListing;
 use brickfs_store::name_check::Stage;
 use brickfs_store::posix::handle_path;
 use brickfs_store::walker::{Area, Found, Walker};
+use brickfs_volume::recovery::nameless::lost_file;
 use futures::executor::block_on;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
@@ -37,16 +41,21 @@ impl Losses {
 }
 
 /// Walks the brick once its ledger is complete, and reports new losses as damage.
-pub(super) fn check(site: &Site, id: u64) -> anyhow::Result<()> {
+pub(super) fn check(site: &Site, id: u64, is_replica: bool) -> anyhow::Result<()> {
     let (path, checksums) = site.with(|engine| (engine.disk().path().to_owned(), engine.disk().checksums().clone()))?;
-    if checksums.status().is_rebuilding {
+    if !is_replica && checksums.status().is_rebuilding {
         return Ok(());
     }
-    let (job, rows) = (site.job("names")?, checksums.is_on().then(|| RowListing::new(&checksums)).transpose()?);
+    let job = site.job(if is_replica { "names of files" } else { "names" })?;
+    let rows = (!is_replica && checksums.is_on()).then(|| RowListing::new(&checksums)).transpose()?;
     let rows = |from, end, max| rows.as_ref().map_or(Ok(Vec::new()), |rows| rows.between(&checksums, from, end, max));
     let (start, mut losses) = job.load(id).unwrap_or((Walker::START, Losses::default()));
     let (mut walker, mut saved_at) =
         (Walker::new(&path, &[Area::Files, Area::Dirs, Area::Orphans], start), Instant::now());
+    if is_replica {
+        // The comparison has reported it.
+        walker.skip_damage(Default::default());
+    }
     while let Some(from) = walker.position() {
         if saved_at.elapsed() > SAVE_EVERY {
             job.save(id, &(from, &losses));
@@ -55,7 +64,11 @@ pub(super) fn check(site: &Site, id: u64) -> anyhow::Result<()> {
         let found = walker.step(LISTED_AT_ONCE)?;
         walker.warm(&found);
         for object in &found {
-            site.with(|engine| describe_loss(engine, *object))?.into_iter().for_each(|it| losses.add(object.gfid, it));
+            // A heal takes names out before it puts them back. The next call continues at the saved position.
+            let describe =
+                |engine: &mut SetEngine| has_recovered(engine).then(|| describe_loss(engine, *object, is_replica));
+            let Some(loss) = site.with(describe)? else { return Ok(()) };
+            loss.into_iter().for_each(|it| losses.add(object.gfid, it));
         }
         for gfid in rows(from, walker.position(), ROWS_AT_ONCE)? {
             // A program may have created or deleted the file since it was listed.
@@ -80,8 +93,11 @@ pub(super) fn check(site: &Site, id: u64) -> anyhow::Result<()> {
     Ok(site.check.advance(id, Some(Stage::Images(u64::MAX)))?)
 }
 
-fn describe_loss(engine: &mut SetEngine, Found { gfid, area }: Found) -> Option<String> {
-    if engine.held().concerns(&gfid) || engine.disk().is_orphan(&gfid) {
+fn describe_loss(engine: &mut SetEngine, Found { gfid, area }: Found, is_replica: bool) -> Option<String> {
+    if engine.held().concerns(&gfid)
+        || engine.disk().is_orphan(&gfid)
+        || (is_replica && lost_file(engine, gfid).is_none())
+    {
         return None;
     }
     let store = engine.store();

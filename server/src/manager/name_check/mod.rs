@@ -5,7 +5,7 @@
 //! |---|---|
 //! | this one | keeps a thread for each brick whose check is due |
 //! | `replicas` | compares a replica with the others, and restores what it lacks |
-//! | `alone` | reports the losses of a brick without replicas |
+//! | `alone` | reports the losses that no replica can restore |
 //! | `images` | compares an image with the others, and has an incomplete one healed |
 
 mod alone;
@@ -148,7 +148,8 @@ impl Site {
             let is_paused = failed.is_some_and(|(at, when)| when == (set.epoch, due.id) && at.elapsed() < RETRY_AFTER);
             let result = match due.stage {
                 _ if is_paused || !self.with(has_recovered).unwrap_or(false) => Ok(()),
-                Stage::Live if set.members.len() == 1 => alone::check(self, due.id),
+                Stage::Live if set.members.len() == 1 => alone::check(self, due.id, false),
+                Stage::Nameless => alone::check(self, due.id, true),
                 Stage::Live => replicas::check(self, asker, &set),
                 Stage::Images(below) if set.is_whole() => self.check_images(due.id, below),
                 Stage::Images(_) => Ok(()),

@@ -46,7 +46,7 @@ pub fn answer(host: &Host, order: &Order) -> anyhow::Result<Standing> {
         }
         has_recovered(engine) && !engine.comparisons().may_heal()
     });
-    order.completed.map_or(Ok(()), |id| check.advance(id, Some(Stage::Images(u64::MAX))))?;
+    order.completed.map_or(Ok(()), |id| check.advance(id, Some(Stage::Nameless)))?;
     Ok(Standing { due: check.read()?.due.filter(|due| due.stage == Stage::Live), is_ready: is_ready == Some(true) })
 }
 
