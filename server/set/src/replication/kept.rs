@@ -148,10 +148,6 @@ impl Replica {
                         replica that was healing it, and choose that with 'brickctl volume reset-set'";
             return Some(text.to_owned());
         }
-        self.older.as_ref().map(|_| {
-            "this brick was emptied or restored from an older copy: it cannot be the primary until it is healed; \
-             if no newer replica exists, 'brickctl volume reset-set' continues with it"
-                .to_owned()
-        })
+        self.older.as_ref().map(|_| super::older::advice(self.member.map(), self.me))
     }
 }

@@ -3,6 +3,8 @@
 //! any more.
 
 use anyhow::{Context as _, ensure};
+use brickfs_common::cluster::map::SetMap;
+use brickfs_common::ids::BrickId;
 use brickfs_store::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -52,9 +54,47 @@ impl OlderCopy {
     }
 }
 
+/// The status of an older copy. If the set has no other source, it names the replica that was in sync last.
+pub(super) fn advice(set: &SetMap, me: BrickId) -> String {
+    let what = "this brick was emptied or restored from an older copy, or has lost its file system's journal: it \
+                cannot be the primary until it is healed";
+    let has_source = set.in_sync.iter().any(|brick| *brick != me && !set.held.contains_key(brick));
+    let others = set.members.iter().filter(|it| it.brick != me && !set.fresh.contains(&it.brick));
+    let last =
+        others.max_by_key(|it| (set.in_sync.contains(&it.brick), set.left.get(&it.brick).map(|left| left.epoch)));
+    match last {
+        _ if has_source => what.to_owned(),
+        Some(other) => format!(
+            "{what}; if the set stays held, run 'brickctl volume reset-set' with '--from {}:{}', unless that replica \
+             is lost or has older data than this one",
+            other.node_name, other.path
+        ),
+        None => format!("{what}; if no newer replica exists, 'brickctl volume reset-set' continues with it"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use brickfs_common::cluster::map::MemberMap;
+    use brickfs_common::ids::{NodeId, SetId};
+
+    #[test]
+    fn the_last_brick_in_sync_points_to_the_other_replica_unless_that_is_empty() {
+        let member = |i: u8| MemberMap {
+            brick: BrickId([i; 16]),
+            incarnation: 1,
+            node: NodeId([i; 16]),
+            node_name: format!("n{i}"),
+            path: "/b".to_owned(),
+        };
+        let (me, mut set) = (member(1).brick, SetMap::first(SetId(0), vec![member(1), member(2)]));
+        assert!(!advice(&set, me).contains("reset-set"));
+        set.in_sync = vec![me];
+        assert!(advice(&set, me).contains("--from n2:/b"));
+        set.fresh.insert(member(2).brick);
+        assert!(!advice(&set, me).contains("--from"));
+    }
 
     #[test] // R7
     fn an_older_copy_stays_one_until_it_end() {
