@@ -63,6 +63,22 @@ pub fn find_missing(volume: &VolumeState, node: NodeId) -> Vec<(u64, BrickId)> {
     missing
 }
 
+/// The images that this node's bricks have given up but still store, and whose sets have no other left to heal them from.
+pub fn find_last_remains(volume: &VolumeState, node: NodeId) -> Vec<(u64, &MemberMap)> {
+    let (map, mut remains) = (&volume.map, Vec::new());
+    for (set, member) in map.live_sets().filter_map(|set| Some((set, set.member_on(node)?))) {
+        for snapshot in volume.snapshots.all.iter().filter(|it| it.copies(map, set.id).next().is_none()) {
+            let was_given_up = snapshot.holders.iter().flatten().any(|holder| *holder == (member.brick, 0));
+            let image = images::path_of(Path::new(&member.path), snapshot.number);
+            let is_it = |found: BrickIdentity| found.volume == snapshot.id;
+            if was_given_up && format::read_identity(&image).is_ok_and(|found| found.is_some_and(is_it)) {
+                remains.push((snapshot.number, member));
+            }
+        }
+    }
+    remains
+}
+
 #[derive(Debug, thiserror::Error)]
 #[error(
     "it has too little free space for a copy of its image and the space that its files had reserved: delete files or other snapshots"

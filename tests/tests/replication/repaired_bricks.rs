@@ -147,3 +147,24 @@ fn a_lost_name_is_reported_although_the_replicas_are_equal() {
         })
     });
 }
+
+#[test]
+fn an_image_that_was_given_up_counts_again_when_its_source_is_lost() {
+    case(&DISKS, |case| {
+        let (copies, _disk) = start(case, 2)?;
+        let (first, second) = (&copies.members(0)[0].1, &copies.members(0)[1].1);
+        ctl(&copies, "snapshot create VOLUME s --copy")?;
+        // A stopped volume heals no images.
+        ctl(&copies, "volume stop VOLUME")?;
+        run_in(first, "mkdir ../away; mv .brickfs/snapshots/[0-9]* ../away")?;
+        eventually_ok("the image is given up", WITHIN, || {
+            ensure!(copies.nodes.log(1).contains("has lost its image"));
+            Ok(())
+        })?;
+        run_in(first, "mv ../away/* .brickfs/snapshots")?;
+        run_in(second, "rm -r .brickfs/snapshots/[0-9]*")?;
+        ctl(&copies, "volume start VOLUME")?;
+        eventually_ok("it heals the other", WITHIN, || run_in(second, "grep -q cut .brickfs/snapshots/[0-9]*/cut"))?;
+        run_in(first, "test -f .brickfs/snapshots/[0-9]*/.brickfs/stub")
+    });
+}

@@ -9,9 +9,11 @@ use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::VolumeId;
 use brickfs_common::snapshot::schedule;
-use brickfs_lifecycle::snapshots::{collect_garbage, find_missing};
+use brickfs_lifecycle::snapshots::{collect_garbage, find_last_remains, find_missing};
+use brickfs_store::images::{path_of, stubs};
 use futures::executor::block_on;
 use std::collections::HashMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -78,6 +80,7 @@ impl Worker {
             tracing::warn!(volume = volume.map.name, %brick, number, "a brick has lost its image of a snapshot");
             self.send(volume, SnapshotAction::Lost { number, brick });
         }
+        self.take_back_remains(volume);
         self.await_closed(volume);
         let collected = collect_garbage(volume, self.node.id);
         for action in super::drained::find_news(&self.node, volume, collected.is_ok()) {
@@ -95,6 +98,16 @@ impl Worker {
             .iter()
             .for_each(|restore| super::restore::stage(&self.node, &self.bricks, volume, restore));
         self
+    }
+
+    /// An incomplete image is better than none. It counts again, and is reported as lacking files.
+    fn take_back_remains(&self, volume: &VolumeState) {
+        for (number, member) in find_last_remains(volume, self.node.id) {
+            let marked = stubs::record(&path_of(Path::new(&member.path), number), "(unknown files)")
+                .and_then(|()| self.bricks.host().images().damage.note_stubs(member, number));
+            tracing::warn!(brick = member.path, number, ?marked, "an incomplete image is the last one of its set");
+            self.send(volume, SnapshotAction::Healed { number, holder: (member.brick, member.incarnation) });
+        }
     }
 
     /// A mounted snapshot that was deleted has to be closed before its images go.
