@@ -159,7 +159,7 @@ pub(super) fn ensure_parent(store: &mut PosixStore, gfid: &Gfid) -> Result<Arc<F
 }
 
 /// Gives placeholder records to a directory and its ancestors where a repair of the file system has dropped theirs. No heal
-/// could reach them otherwise. Their own keys then complete them.
+/// could reach them otherwise. Their own keys complete them, or else a comparison, because they may not be dirty.
 pub(super) fn replace_lost_records(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
     let (mut at, mut way) = (*gfid, Vec::new());
     while way.len() < DEPTH_MAX
@@ -172,6 +172,7 @@ pub(super) fn replace_lost_records(store: &mut PosixStore, gfid: &Gfid) -> Resul
         if matches!(store.dir(&gfid), Err(Errno::ENODATA)) {
             let dir = open_dir(&*store.physical_dir(&parent)?, &name)?;
             fs::fsetxattr(&dir, META_XATTR, &store.stored_meta(&placeholder(store, &gfid))).map_err(errno)?;
+            store.unreadable.request_comparison();
         }
     }
     Ok(())

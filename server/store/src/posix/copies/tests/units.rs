@@ -13,6 +13,7 @@ use crate::files::FileStore as _;
 use crate::heal::HealStore as _;
 use crate::posix::copies::walk;
 use crate::posix::tx_records::TxState;
+use crate::unreadable::UnreadableStore as _;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
@@ -402,4 +403,13 @@ fn a_file_that_was_set_aside_and_returns_by_its_name_has_no_additional_link() {
     assert!(brick.store.lacks_object(&gfid) && !brick.store.aside().is_empty());
     brick.store.heal_file_handle(&gfid, &Gfid::ROOT, b"kept").unwrap();
     assert_eq!(brick.store.link_count(&gfid), Ok(1));
+}
+
+#[test]
+fn a_placeholder_for_a_lost_record_requests_a_comparison() {
+    let (mut a, mut b) = (brick(), brick());
+    rustix::fs::removexattr(b.path.join("d"), brickfs_records::meta::META_XATTR).unwrap();
+    b.reopen();
+    copy(&mut a, &mut b, &entry(D, "f"));
+    assert!(b.store.take_news().may_differ);
 }

@@ -52,6 +52,11 @@ pub(in crate::posix) struct Unreadable {
 }
 
 impl Unreadable {
+    /// Requests a comparison of the replicas, which starts once all are in sync.
+    pub fn request_comparison(&mut self) {
+        self.news.may_differ = true;
+    }
+
     /// The place of a directory whose handle cannot be read.
     pub fn place_of_dir(&self, gfid: &Gfid) -> Option<(Gfid, Vec<u8>)> {
         self.detours.get(gfid).filter(|it| it.is_dir).map(|it| (it.parent, it.name.clone()))
