@@ -26,7 +26,7 @@ pub type OpenDir = Option<Arc<File>>;
 pub struct Scan {
     /// The keys that changed.
     pub keys: Vec<Key>,
-    /// There were too many, so only a full comparison helps.
+    /// There were too many, or damage hides some, so only a full comparison helps.
     pub is_cut: bool,
 }
 

@@ -222,3 +222,18 @@ fn a_failed_disk_sends_no_stand_ins() {
         assert!(stage.in_sync(0) == [0] && !stage.brick_on(1, 0).inodes.contains_key(&file.gfid));
     });
 }
+
+#[test]
+fn the_scan_after_a_power_loss_continues_past_an_unreadable_inode() {
+    play_unchecked(volume(1, 2), |stage| {
+        let dir = fill(stage);
+        stage.lose_power(0, Kept::Nothing);
+        stage.cluster.nodes[0].remove_trails();
+        bad_inode(stage, "d/a");
+        stage.until(|| stage.in_sync(0) == [1]);
+        stage.boot(0);
+        until_whole(stage);
+        stage.kill(1);
+        assert_intact(stage, dir, &FILES[1..]);
+    });
+}

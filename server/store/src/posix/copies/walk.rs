@@ -3,9 +3,11 @@
 
 use super::{PosixStore, object, place};
 use crate::BrickStore as _;
+use crate::condition::BrickCondition as _;
 use crate::fs::{self, File, Stat};
 use crate::heal::Scan;
 use crate::posix::{errno, open_dir};
+use crate::unreadable::is_damage;
 use crate::walker::{Area, Found, Walker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
@@ -58,16 +60,33 @@ pub fn list_keys(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<()
 
 /// The keys of everything with a ctime of `time` or later: the object, its `Data` key and, for a directory, its entries.
 /// The `Data` key of a directory makes the heal look for the names that were removed from it.
+///
+/// An unreadable object is left to a comparison, because its heal from this brick could turn a good copy into a stand-in.
 pub fn scan_changed_since(store: &mut PosixStore, time: Timestamp) -> Result<Scan, Errno> {
-    let mut scan = Scan::default();
-    walk(store, time, &mut |key| match scan.keys.len() < SCANNED_MAX {
+    let (mut scan, mut damage) = (Scan::default(), None);
+    let walked = walk(store, time, &mut damage, &mut |key| match scan.keys.len() < SCANNED_MAX {
         true => scan.keys.push(key),
         false => scan.is_cut = true,
-    })?;
+    });
+    if let Some(error) = walked.err().or(damage) {
+        if !is_damage(error) || !store.has_cluster_9() {
+            return Err(error);
+        }
+        store.check_disk()?;
+        tracing::warn!(brick = %store.path.display(), "the scan after a power loss has met unreadable metadata: {error}");
+        store.unreadable.request_comparison();
+        // A listing that fails can hide readable objects.
+        scan.is_cut |= walked.is_err();
+    }
     Ok(scan)
 }
 
-fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
+fn walk(
+    store: &mut PosixStore,
+    since: Timestamp,
+    damage: &mut Option<Errno>,
+    each: &mut dyn FnMut(Key),
+) -> Result<(), Errno> {
     let mut walker = Walker::new(&store.path, &[Area::Files, Area::Dirs, Area::Orphans], Walker::START);
     while walker.position().is_some() {
         for Found { gfid, area } in walker.step(OBJECTS_PER_STEP)? {
@@ -76,9 +95,13 @@ fn walk(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Key)) -> 
                 // heal, because the deletion of a part is decided durably and is repeated.
                 each(Key::Object { gfid });
             }
-            match area {
-                Area::Dirs => walk_dir(store, gfid, since, each)?,
-                _ => walk_file(store, gfid, since, each)?,
+            let walked = match area {
+                Area::Dirs => walk_dir(store, gfid, since, each),
+                _ => walk_file(store, gfid, since, each),
+            };
+            match walked {
+                Err(error) if is_damage(error) => *damage = Some(error),
+                other => other?,
             }
         }
     }
