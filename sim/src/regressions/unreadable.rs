@@ -237,3 +237,21 @@ fn the_scan_after_a_power_loss_continues_past_an_unreadable_inode() {
         assert_intact(stage, dir, &FILES[1..]);
     });
 }
+
+#[test]
+fn a_replica_that_has_lost_power_and_the_record_of_a_changed_directory_is_healed() {
+    play_unchecked(volume(1, 2), |stage| {
+        let dir = fill(stage);
+        stage.create((dir, "new"));
+        // A restart may repeat the last effect.
+        stage.create((ROOT, "last"));
+        stage.cluster.nodes.iter().for_each(|node| node.remove_trails());
+        // Only a source that has lost power asks for the replica's names, so here node 1 has the damage.
+        let path = brick_path(1, 0).join("d");
+        stage.cluster.nodes[1].disks.as_operator(|| fs::lremovexattr(path, META_XATTR)).unwrap();
+        blackout(stage, [UNLOGGED, UNLOGGED]);
+        until_whole(stage);
+        stage.run(list(dir));
+        assert_intact(stage, dir, &FILES);
+    });
+}

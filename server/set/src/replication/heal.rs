@@ -40,6 +40,16 @@ pub(super) fn names_in(store: &mut dyn BrickStore, parent: Gfid) -> Result<Vec<K
     Ok(names.map(|name| Key::Entry { parent, name }).collect())
 }
 
+/// The same on a replica that is about to heal the directory. Damage is no error if that step removes or replaces the
+/// directory, because a comparison then follows.
+pub(super) fn names_before_heal(store: &mut dyn BrickStore, gfid: Gfid, is_removed: bool) -> Result<Vec<Key>, Errno> {
+    names_in(store, gfid).or_else(|error| {
+        let is_cleared =
+            is_damage(error) && store.has_cluster_9() && (is_removed || store.is_unreadable(&Key::Object { gfid }));
+        if is_cleared { Ok(Vec::new()) } else { Err(error) }
+    })
+}
+
 /// The objects that bear these names here. A damaged name is left out, because the heal replaces it anyway.
 pub fn objects_at(store: &mut dyn BrickStore, names: &[Key]) -> Vec<Key> {
     let object_at = |key: &Key| match key {
@@ -226,9 +236,10 @@ fn keys_of_heal(engine: &mut SetEngine, key: &Key, content: &[u8]) -> (Vec<Key>,
 /// directory, the names go with it, so their objects are reported too.
 fn requested_names(store: &mut dyn BrickStore, key: &Key, content: &[u8]) -> Result<Vec<Key>, Errno> {
     let Key::Touch { gfid } = key else { return Ok(Vec::new()) };
-    let mut keys = names_in(store, *gfid)?;
+    let is_removed = store.says_gone(content);
+    let mut keys = names_before_heal(store, *gfid, is_removed)?;
     keys.truncate(ANSWERED_NAMES_MAX);
-    if store.says_gone(content) || store.says_parked(content) {
+    if is_removed || store.says_parked(content) {
         let objects = objects_at(store, &keys);
         keys.extend(objects);
     }

@@ -55,7 +55,7 @@ pub(super) fn before_removal(engine: &mut SetEngine, key: &Key, absence: Option<
     if is_full || matches!(key, Key::Touch { .. }) {
         return Ok(Vec::new());
     }
-    let mut names = heal::names_in(engine.store(), *gfid)?;
+    let mut names = heal::names_before_heal(engine.store(), *gfid, true)?;
     names.truncate(heal::ANSWERED_NAMES_MAX);
     Ok(heal::objects_at(engine.store(), &names))
 }
