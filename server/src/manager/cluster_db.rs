@@ -9,6 +9,7 @@
 
 use crate::manager::reserve;
 use anyhow::Context as _;
+use brickfs_host::file_system::may_have_external_journal;
 use brickfs_store::sled_db;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -55,10 +56,19 @@ impl ClusterDb {
         fs::set_permissions(path, Permissions::from_mode(0o700)).with_context(|| format!("cannot close {shown}"))?;
         sync_new_files(path).with_context(|| format!("cannot sync the cluster store {shown}"))?;
         let file = File::open(path.join("db")).with_context(|| format!("cannot open the log file of {shown}"))?;
+        let idle_file = may_have_external_journal(&file).then(|| File::open(path.join("conf"))).transpose();
+        let idle_file = idle_file.with_context(|| format!("cannot open the settings of {shown}"))?;
         let times = Arc::<Mutex<SyncTimes>>::default();
         let (value_dir, state_dir) = (path.join("blobs"), path.parent().unwrap_or(path).to_owned());
-        let mut disk =
-            Disk { db: db.clone(), file, value_dir, state_dir, synced: BTreeSet::new(), times: times.clone() };
+        let mut disk = Disk {
+            db: db.clone(),
+            file,
+            idle_file,
+            value_dir,
+            state_dir,
+            synced: BTreeSet::new(),
+            times: times.clone(),
+        };
         let (waiters, queue) = mpsc::channel();
         let thread = thread::Builder::new()
             .name("cluster-sync".to_owned())
@@ -133,6 +143,8 @@ impl Drop for Inner {
 struct Disk {
     db: sled::Db,
     file: File,
+    /// With an external ext4 journal, a file that nobody writes. Only the sync of such a file is sure to flush the data disk.
+    idle_file: Option<File>,
     value_dir: PathBuf,
     state_dir: PathBuf,
     times: Arc<Mutex<SyncTimes>>,
@@ -176,6 +188,7 @@ impl Disk {
         reserve::release_if_needed(&self.state_dir);
         // The values first: the log that the flush writes names them.
         let synced = self.sync_values().and_then(|()| Ok(self.db.flush()?)).and_then(|_| self.file.sync_data());
+        let synced = synced.and_then(|()| self.idle_file.as_ref().map_or(Ok(()), File::sync_data));
         let mut times = lock(&self.times);
         times.recent.rotate_right(1);
         (times.recent[0], times.running_since) = (started.elapsed(), None);
