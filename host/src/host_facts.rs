@@ -19,6 +19,8 @@ pub const NO_SUBVOLUME: &str = "x-brickfs.no-subvolume";
 const SUBVOLUME_INODE: u64 = 256;
 /// Listed among the mount options of a directory on an XFS whose dates end in 2038.
 pub const NO_BIGTIME: &str = "x-brickfs.no-bigtime";
+/// Listed among the mount options of a directory on an ext4 without a journal.
+pub const NO_JOURNAL: &str = "x-brickfs.no-journal";
 
 /// Directories whose inspection has timed out and is still blocked. They get no further threads.
 static BLOCKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
@@ -107,6 +109,9 @@ fn inspect(path: &Path) -> io::Result<DirectoryFacts> {
     }
     if fs::File::open(&path).is_ok_and(|dir| crate::file_system::lacks_bigtime(&dir)) {
         mount.options.push(NO_BIGTIME.to_owned());
+    }
+    if crate::file_system::has_journal(rustix::fs::stat(&path)?.st_dev) == Some(false) {
+        mount.options.push(NO_JOURNAL.to_owned());
     }
     Ok(DirectoryFacts {
         is_brick: path.join(".brickfs/format").try_exists()?,

@@ -2,7 +2,7 @@
 
 use super::findings::{About, Check, Findings};
 use crate::output::size;
-use brickfs_client::host_facts::{NO_BIGTIME, NO_SUBVOLUME, is_older};
+use brickfs_client::host_facts::{NO_BIGTIME, NO_JOURNAL, NO_SUBVOLUME, is_older};
 use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
 
 /// Below this, `brickd` is about to use up its reserve.
@@ -90,6 +90,10 @@ fn check_brick(about: &mut About<'_>, brick: &BrickFacts, state: &DirectoryFacts
         "xfs" if disk.options.iter().any(|option| option == NO_BIGTIME) => about.warning(
             "its XFS cannot store dates after 2038, so such dates can differ between replicas",
             "stop brickd, unmount the disk, and run 'xfs_admin -O bigtime=1' on it",
+        ),
+        "ext4" if disk.options.iter().any(|option| option == NO_JOURNAL) => about.warning(
+            "its ext4 has no journal, so a power loss can leave other data in a synced file",
+            "stop brickd, unmount the disk, and run 'tune2fs -j' on it",
         ),
         "xfs" | "ext4" | "tmpfs" | "ramfs" | "" => {}
         "btrfs" => check_btrfs(about, disk),

@@ -89,6 +89,8 @@ fn fsync_flushes_the_other_bricks_on_a_file_system_without_a_journal() {
         ensure!(!name.is_empty(), "no name belongs to the other brick");
         file.sync_all().at(mount.path())?;
         shell(r#"grep -qaF "$2" "$1.img""#, &[&disk, &name])?.ok()?;
+        let doctor = cluster.brickctl(&["doctor"])?.stdout;
+        ensure!(doctor.contains("has no journal"), "{doctor}");
         drop(file);
         mount.unmount()
     });
