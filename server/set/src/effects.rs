@@ -165,6 +165,7 @@ impl SetEngine {
         }
         self.note_position(effect.position);
         count_change(self, effect.client(), &effect);
+        let data = resend::spare_own(self.store.checksums(), &effect, &damaged, data);
         if !is_dropped && let Err(Failure { error, .. }) = self.apply(&effect, &data, Origin::Primary(mtime)) {
             self.note(effect.position, Note::Void(Some(vec![effect.position])))?;
             tracing::error!(set = %self.id, %error, position = %effect.position, "this brick cannot apply a change that the primary applied");

@@ -3,7 +3,7 @@
 use super::repairs::{GOOD, checksummed, corrupt, make_file};
 use super::support::*;
 use crate::disk::content::Corruption::{BadSector, FlippedByte};
-use brickfs_replication::message::{Message, ToMember};
+use brickfs_replication::message::{Message, ToMember, ToPrimary};
 
 /// A block rots on one node, its neighbour is written, and these nodes lose power.
 fn rot_before_outage(stage: &Stage, file: ObjectRef, rotten: usize, nodes: std::ops::Range<usize>) {
@@ -69,5 +69,20 @@ fn a_new_brick_has_checksums_of_its_data_as_soon_as_it_is_in_sync() {
         corrupt(stage, 2, file, 5, FlippedByte);
         stage.boot(2);
         stage.until(|| stage.stored_data(2, 0, file) == GOOD);
+    });
+}
+
+#[test]
+fn a_write_that_is_resent_from_a_rotten_piece_spares_the_replica_that_has_it() {
+    play(checksummed(3), |stage| {
+        let file = make_file(stage);
+        let answers = stage.lose(body!(Replica(_, Message::ToPrimary(_, ToPrimary::Answered { .. }))));
+        start_waiting(stage, write(file, 0, &[9; 4096])).abandon();
+        corrupt(stage, 1, file, 5, FlippedByte);
+        // A replica takes its last write before a crash for interrupted.
+        _ = [0, 2].map(|node| stage.kill(node));
+        stage.boot(2);
+        stage.discard(answers);
+        assert!(stage.read(file)[..4096] == [9; 4096]);
     });
 }

@@ -8,7 +8,7 @@ use brickfs_common::replicate::position::Position;
 use brickfs_records::effect::{Effect, Step};
 use brickfs_replication::message::Ordered;
 use brickfs_store::BrickStore;
-use brickfs_store::checksums::{Checksums, DamagedPiece, Inspected, PIECE_BYTES, Verdict, pieces_of};
+use brickfs_store::checksums::{Checksums, DamagedPiece, Inspected, PIECE_BYTES, Verdict, pieces_of, sum_of};
 use bytes::Bytes;
 use std::ops::Range;
 
@@ -24,6 +24,24 @@ pub(super) fn load(engine: &mut SetEngine, positions: &[Position]) -> Vec<Ordere
         Some(Ordered { payload: payload.ok()?.into(), ..ordered })
     };
     positions.iter().filter_map(load_one).collect()
+}
+
+/// Replaces the damaged pieces in the data of a write by this replica's own bytes, which may be the last good ones. A part
+/// of a piece stays unless those are right already, because the damage may lie beside it.
+pub fn spare_own(checksums: &Checksums, effect: &Effect, damaged: &[DamagedPiece], data: Bytes) -> Bytes {
+    let Some((gfid, range)) = written_by(effect).filter(|_| !damaged.is_empty()) else { return data };
+    let mut data = Vec::from(data);
+    for &(offset, sum) in damaged {
+        let Ok(own) = checksums.inspect(&gfid, offset) else { continue };
+        let (start, end) = (offset.max(range.start), range.end.min(offset + own.data.len() as u64));
+        if start < end
+            && (end - start == PIECE_BYTES || sum == Some(sum_of(&own.data)))
+            && let Some(sent) = data.get_mut((start - range.start) as usize..(end - range.start) as usize)
+        {
+            sent.copy_from_slice(&own.data[(start - offset) as usize..(end - offset) as usize]);
+        }
+    }
+    data.into()
 }
 
 /// Marks the pieces that an applied write has filled with damaged data, which would otherwise have valid checksums now.
@@ -91,7 +109,8 @@ fn damage_in(checksums: &Checksums, gfid: &Gfid, written: Range<u64>) -> Result<
     let mut pieces = Vec::new();
     for offset in offsets {
         let Inspected { data, verdict, sum, .. } = checksums.inspect(gfid, offset)?;
-        let is_patched = || checksums.patch(gfid, offset, &data).is_some_and(|it| it.covers(offset, written.clone()));
+        let is_patched =
+            || checksums.patch(gfid, offset, &data).is_some_and(|it| it.covers(offset, written.clone(), &data));
         if verdict != Verdict::Provisional && (sum.is_some() || !is_patched()) {
             pieces.push((offset, sum));
         }

@@ -161,6 +161,10 @@ fn lost_pieces(
 /// Answers `BrickOrder::ListDamage`.
 pub fn list_here(manager: &Manager, file: &FileOnBrick) -> anyhow::Result<Vec<Mark>> {
     let checksums = manager.bricks.host().checksums(file.volume, file.set).context("the brick is not served")?;
+    ensure!(
+        !file.pieces.iter().any(|gfid| checksums.has_provisional(gfid)),
+        "a replica has right data: wait for the repair"
+    );
     Ok(marks(&checksums).into_iter().filter(|mark| file.pieces.contains(&mark.gfid)).collect())
 }
 

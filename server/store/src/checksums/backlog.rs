@@ -63,7 +63,7 @@ struct Hashing {
     next: (Gfid, u64),
     /// The bytes that had no checksums when it began.
     planned: u64,
-    /// `Candidates::additions` at that time, if all pieces in doubt were known.
+    /// `Candidates::version` at that time, if all pieces in doubt were known.
     covers: Option<u64>,
     error: Option<Errno>,
 }
@@ -209,7 +209,7 @@ fn next_task(ledger: &mut Ledger) -> Option<Task> {
     let Ledger { backlog, rows, header, .. } = &*ledger;
     let new_pass = || {
         let planned = if backlog.has_hashed { 0 } else { rows.totals().unknown_bytes };
-        let covers = knows_all_doubts(ledger).then(|| ledger.candidates.additions());
+        let covers = knows_all_doubts(ledger).then(|| ledger.candidates.version());
         (planned > 0).then_some(Hashing { next: (Walker::START, 0), planned, covers, error: None })
     };
     let hash = || backlog.hashing.or_else(new_pass).map(Task::Hash);
@@ -282,7 +282,7 @@ fn continue_hashing(checksums: &Checksums, mut pass: Hashing, worked: &mut Worke
     let has_more = checksums.with(|ledger| {
         (ledger.backlog.hashing, ledger.backlog.has_hashed) =
             (next.map(|next| Hashing { next, ..pass }), next.is_none());
-        if next.is_none() && pass.error.is_none() && pass.covers == Some(ledger.candidates.additions()) {
+        if next.is_none() && pass.error.is_none() && pass.covers == Some(ledger.candidates.version()) {
             ledger.drop_checked_candidates();
         }
         next_task(ledger).is_some()

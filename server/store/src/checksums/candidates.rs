@@ -31,7 +31,7 @@ struct Outline {
 pub struct Candidates {
     groups: BTreeMap<(Gfid, u64), Group>,
     outlines: BTreeMap<Gfid, Outline>,
-    additions: u64,
+    version: u64,
 }
 
 fn groups_of(gfid: &Gfid, pieces: &Range<u64>) -> Range<(Gfid, u64)> {
@@ -47,13 +47,18 @@ impl Candidates {
         self.outlines.is_empty()
     }
 
-    /// The number of records that have ever been added.
-    pub fn additions(&self) -> u64 {
-        self.additions
+    /// Says that the running pass over the pieces in doubt may have missed some.
+    pub fn keep_for_next_pass(&mut self) {
+        self.version += 1;
+    }
+
+    /// A pass has used all candidates if this stays the same during it.
+    pub fn version(&self) -> u64 {
+        self.version
     }
 
     pub fn add(&mut self, (gfid, items): &Record<'_>) {
-        self.additions += 1;
+        self.version += 1;
         let gfid = Gfid(*gfid);
         for item in items {
             let outline = self.outlines.entry(gfid).or_default();

@@ -12,7 +12,7 @@
 use super::Checksums;
 use super::ledger::{Ledger, Verdict, hash_piece};
 use super::marks::Marks;
-use super::pieces::{ALL, PIECE_BYTES, POISON, Sum, UNKNOWN, ZEROS, only};
+use super::pieces::{ALL, PIECE_BYTES, POISON, Sum, UNKNOWN, ZEROS, only, pieces_of};
 use super::recent::{Item, Record};
 use super::{Mode, sums};
 use crate::fs::File;
@@ -145,6 +145,36 @@ impl Ledger {
             tracing::warn!(%gfid, "data that differs from its checksums after a crash is accepted unverified");
         }
         unverified.insert_or_widen(gfid, pieces);
+    }
+
+    /// Lists the bytes that a file has lost in a crash without a logged truncation. Replicas compare their sizes instead.
+    pub fn note_unexplained_cut(&mut self, gfid: &Gfid, lost: Range<u64>) -> Result<(), Errno> {
+        if !lost.is_empty()
+            && !self.header.state.doubts.has_replicas
+            && self.candidates_of(gfid, ALL.end - 1)? == [ZEROS]
+        {
+            self.note_unverified(gfid, pieces_of(&lost));
+        }
+        Ok(())
+    }
+
+    /// Lists the unconfirmed pieces that have patches, because a patch lasts only as long as its piece is listed.
+    pub fn list_patched(&mut self) {
+        let patched = self.header.state.patches.changed_pieces().filter(|_| self.header.state.doubts.has_replicas);
+        for (gfid, piece) in Vec::from_iter(patched) {
+            if self.marked(&gfid, only(piece)).is_empty() {
+                self.unconfirmed.insert(&gfid, only(piece));
+            }
+        }
+    }
+
+    /// Makes room for so many unconfirmed ranges of a file. The background work finds the dropped ones again.
+    pub fn make_room_for_unconfirmed(&mut self, gfid: &Gfid, ranges: usize) {
+        if ranges > 0 && !self.unconfirmed.has_room(gfid, ranges) {
+            self.unconfirmed = Marks::default();
+            self.list_patched();
+            self.candidates.keep_for_next_pass();
+        }
     }
 
     /// The checksum that a piece without a stored one has in an image, where no replica settles it.

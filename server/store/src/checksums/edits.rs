@@ -322,14 +322,15 @@ fn prepare_edge(
     edit: Edit<'_>,
     size: u64,
 ) -> Result<Edge, Errno> {
-    let after = sum_of(&patches::edited(piece, &before, edit, size));
+    let edited = patches::edited(piece, &before, edit, size);
+    let after = sum_of(&edited);
     let verdict = match ledger.check_piece(gfid, piece, sum_of(&before))? {
         // The edit may bring the content that is expected, as the last of several resent ones does.
         Verdict::Damaged | Verdict::Unconfirmed if ledger.right_sum(gfid, piece)? == Some(after) => Verdict::Good,
         verdict => verdict,
     };
     if matches!(verdict, Verdict::Damaged | Verdict::Unconfirmed) {
-        patches::note(ledger, (gfid, piece), edit.changed(size), before, after)?;
+        patches::note(ledger, (gfid, piece), edit.changed(size), before, &edited)?;
     }
     let is_served = verdict.is_served();
     let is_in_doubt = !is_served && !ledger.candidates_of(gfid, piece)?.is_empty();

@@ -101,13 +101,29 @@ impl Checksums {
             return Ok(());
         }
         let Some(file) = objects::open(&self.0.dot, gfid, OFlags::empty())? else { return Ok(()) };
-        let received = |sum| Received::Damaged { data: None, sum, patch: None, is_in_doubt: false };
+        // Without a checksum, the source may be only unconfirmed.
+        let may_doubt = self
+            .with(|Ledger { header, .. }| header.state.doubts.is_on && header.state.doubts.has_replicas)
+            == Some(true);
+        let received = |sum: Option<Sum>| Received::Damaged {
+            data: None,
+            sum,
+            patch: None,
+            is_in_doubt: may_doubt && sum.is_none(),
+        };
         self.receive(gfid, &file, &Vec::from_iter(damaged.iter().map(|(offset, sum)| (*offset, received(*sum)))))
     }
 
     /// Whether any piece waits to be settled with the other replicas.
     pub fn has_unconfirmed(&self) -> bool {
         self.with(|ledger| ledger.unconfirmed.files().next().is_some()) == Some(true)
+    }
+
+    /// Whether a file has a piece that is marked although it is right, which the next repair will find.
+    pub fn has_provisional(&self, gfid: &Gfid) -> bool {
+        let listed = self.with(|ledger| ledger.unconfirmed.within(gfid, ALL)).unwrap_or_default();
+        let mut pieces = listed.into_iter().flatten().flat_map(|piece| self.inspect(gfid, piece * PIECE_BYTES));
+        pieces.any(|piece| piece.verdict == Verdict::Provisional)
     }
 
     /// Lets the unconfirmed pieces of a file be settled without the absent replicas. False if it has none, or is damaged too.
@@ -147,10 +163,9 @@ impl Checksums {
         self.with(|ledger| ledger.header.state.doubts.unverified.remove(gfid, ALL)) == Some(true)
     }
 
-    /// Makes room in the list of unconfirmed pieces for those of a range that is about to be settled. The background work
-    /// finds the others again.
+    /// Makes room in the list of unconfirmed pieces for those of a range that is about to be settled.
     pub fn make_room_to_settle(&self, gfid: &Gfid, range: Range<u64>) {
-        self.with(|ledger| ledger.unconfirmed.make_room(gfid, pieces_of(&range)));
+        self.with(|ledger| ledger.make_room_for_unconfirmed(gfid, pieces_of(&range).count() / 2));
     }
 }
 

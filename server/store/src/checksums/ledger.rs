@@ -126,6 +126,7 @@ impl Ledger {
         let mut ledger = Ledger::new(header, names.iter().filter_map(|name| TableId::parse_top(name)).collect())?;
         names.iter().filter(|name| name.ends_with(UNFINISHED)).try_for_each(|name| ledger.dir.remove(name))?;
         ledger.read_log(&names);
+        ledger.list_patched();
         let journaled = if lost_power { None } else { ledger.journal.resume() };
         let (state, tables) = (&ledger.header.state, ledger.rows.stored_count());
         let is_closed = state.closed_with.is_some() || state.progress.is_closed;
@@ -332,6 +333,7 @@ impl Ledger {
         }
         self.candidates.forget(gfid, ALL);
         self.unconfirmed.remove(gfid, ALL);
+        self.header.state.patches.remove_all(gfid, &ALL);
         self.header.state.doubts.unverified.remove(gfid, ALL);
         self.header.clear_wrong_size(gfid)?;
         if self.header.state.marks.remove(gfid, ALL) | self.header.state.unreadable.remove(gfid, ALL) {
@@ -379,6 +381,7 @@ impl Ledger {
             self.check_piece(gfid, last, hash_piece(file, last, kept))?;
         }
         self.header.state.marks.remove(gfid, size.max(actual).div_ceil(PIECE_BYTES)..ALL.end);
+        self.note_unexplained_cut(gfid, size..old.unwrap_or(0))?;
         self.rows.update(gfid, |row| {
             let has_sum = keeps_last && (row.doubted.contains(last) || !row.unknown.contains(last));
             let candidate = has_sum.then(|| self.sums.stored(gfid, row, &only(last)));

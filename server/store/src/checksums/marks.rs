@@ -59,7 +59,7 @@ impl Marks {
         !self.has_room(gfid, 1)
     }
 
-    fn has_room(&self, gfid: &Gfid, ranges: usize) -> bool {
+    pub fn has_room(&self, gfid: &Gfid, ranges: usize) -> bool {
         self.0.get(&gfid.0).is_none_or(|marked| marked.all().len() + ranges <= FILE_RANGES_MAX)
             && self.0.values().map(|marked| marked.all().len()).sum::<usize>() + ranges <= RANGES_MAX
     }
@@ -83,13 +83,6 @@ impl Marks {
             marked.coarsen(1);
         }
         self.insert(gfid, pieces);
-    }
-
-    /// Drops all other marks, unless there is room for those of some pieces.
-    pub fn make_room(&mut self, gfid: &Gfid, pieces: Range<u64>) {
-        if !self.has_room(gfid, (pieces.end - pieces.start).div_ceil(2) as usize) {
-            std::mem::take(self).within(gfid, pieces).into_iter().for_each(|kept| _ = self.insert(gfid, kept));
-        }
     }
 
     /// Returns whether any of the pieces was marked.

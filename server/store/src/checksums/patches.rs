@@ -8,7 +8,7 @@
 
 use super::Checksums;
 use super::ledger::{Ledger, read_piece};
-use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, only, sum_of};
+use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, ZEROS, only, sum_of};
 use crate::feed::Edit;
 use crate::fs::File;
 use brickfs_common::errno::Errno;
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Each takes 4 KiB of the header. Further pieces are repaired only from replicas that are in sync.
+/// Each takes up to 8 KiB of the header. Further pieces are repaired only from replicas that are in sync.
 const PATCHES_MAX: usize = 32;
 
 /// What is needed to undo the changes of one piece.
@@ -40,27 +40,37 @@ pub struct Details {
     since: Option<u64>,
     /// The changed bytes before the last change, which a crash may have prevented.
     changed_before: Option<Ranges>,
+    /// A piece with the right values of the changed bytes, which outlast further damage.
+    written: Vec<u8>,
 }
 
 impl Undo {
     fn new(base: Sum, original: Vec<u8>, since: Option<u64>) -> Undo {
-        Undo { base, original, changed: Ranges::default(), details: Details { since, changed_before: None } }
+        Undo { base, original, changed: Ranges::default(), details: Details { since, ..Details::default() } }
     }
 
-    /// Leaves out the changes that the piece does not have. `None` if it has been damaged again.
-    fn as_found(mut self, [before, after]: [Sum; 2], found: Sum) -> Option<Undo> {
-        self.changed = match found {
-            _ if found == after => self.changed,
-            _ if found == before => self.details.changed_before.clone()?,
-            _ if self.changed.is_empty() || found == sum_of(&self.original) => Ranges::default(),
-            _ => return None,
-        };
+    /// Leaves out the changes that a crash has undone. `current` is empty if the piece is unreadable.
+    fn as_found(mut self, [before, after]: [Sum; 2], current: &[u8]) -> Option<Undo> {
+        let found = if current.is_empty() { UNKNOWN } else { sum_of(current) };
+        if self.details.written.is_empty() {
+            // It has no changes, or release 0.4.0 has stored it.
+            self.details.written = [current, &[0; PIECE][current.len()..]].concat();
+            return (found == after || self.changed.is_empty()).then_some(self);
+        }
+        if found != after
+            && found == before
+            && let Some(changed) = self.details.changed_before.clone()
+        {
+            self.changed = changed;
+        } else if found != after && found == sum_of(&self.original) && found != ZEROS {
+            self.changed = Ranges::default();
+        }
         Some(self)
     }
 }
 
 /// A brick's changed damaged pieces. Each has the checksums of its damaged content before and after the last change, which
-/// expose further damage.
+/// show whether that change has reached the disk.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Patches(BTreeMap<([u8; 16], u64), (Undo, [Sum; 2])>);
 
@@ -71,8 +81,15 @@ impl Patches {
         if let Some(Patch { undo, current }) = patch
             .filter(|it| self.0.len() < PATCHES_MAX && it.current.len() <= PIECE && it.undo.original.len() <= PIECE)
         {
-            self.0.insert((gfid.0, piece), (undo.clone(), [sum_of(current); 2]));
+            let details = Details { written: current.clone(), changed_before: None, ..undo.details };
+            self.0.insert((gfid.0, piece), (Undo { details, ..undo.clone() }, [sum_of(&undo.original); 2]));
         }
+    }
+
+    /// The pieces with changes. They are still damaged or unconfirmed, unless release 0.4.0 has stored the patch.
+    pub fn changed_pieces(&self) -> impl Iterator<Item = (Gfid, u64)> {
+        let changed = self.0.iter().filter(|(_, (undo, _))| undo.details.changed_before.is_some());
+        changed.map(|((gfid, piece), _)| (Gfid(*gfid), *piece))
     }
 
     pub fn details(&self) -> Vec<&Details> {
@@ -129,9 +146,17 @@ impl Patch {
         self.undo.details.since
     }
 
-    /// Whether the bytes of a range of the file that lie in this piece were all written after its damage.
-    pub fn covers(&self, piece_offset: u64, bytes: Range<u64>) -> bool {
-        self.undo.changed.covers(within(piece_offset, bytes))
+    /// Sets that epoch, which travels apart from the patch.
+    pub fn with_since(mut self, epoch: Option<u64>) -> Patch {
+        self.undo.details.since = epoch;
+        self
+    }
+
+    /// Whether the bytes of a range of the file that lie in this piece were all written after its damage, and are still
+    /// right in its `content`.
+    pub fn covers(&self, piece_offset: u64, bytes: Range<u64>, content: &[u8]) -> bool {
+        let is_intact = !content.is_empty() && self.apply_unchecked(content).is_some_and(|it| it.starts_with(content));
+        is_intact && self.undo.changed.covers(within(piece_offset, bytes))
     }
 }
 
@@ -176,26 +201,29 @@ pub fn edited(piece: u64, before: &[u8], edit: Edit<'_>, size: u64) -> Vec<u8> {
     after
 }
 
-/// Records that an edit of the bytes `changed` is about to give a damaged or unconfirmed piece the checksum `after`.
+/// Records that an edit of the bytes `changed` is about to give a damaged or unconfirmed piece the content `after`.
 pub fn note(
     ledger: &mut Ledger,
     (gfid, piece): (&Gfid, u64),
     changed: Range<u64>,
     before: Vec<u8>,
-    after: Sum,
+    after: &[u8],
 ) -> Result<(), Errno> {
     let (base, is_in_doubt) = (ledger.right_sum(gfid, piece)?, !ledger.candidates_of(gfid, piece)?.is_empty());
     let since = ledger.epochs.doubts.filter(|_| is_in_doubt && base.is_some()).or(ledger.epochs.in_sync);
     drop_unmarked(ledger);
-    let (state, sums) = (&mut ledger.header.state, [sum_of(&before), after]);
-    let earlier = state.patches.0.remove(&(gfid.0, piece)).and_then(|(undo, known)| undo.as_found(known, sums[0]));
+    let (state, sums) = (&mut ledger.header.state, [sum_of(&before), sum_of(after)]);
+    let earlier = state.patches.0.remove(&(gfid.0, piece)).and_then(|(undo, known)| undo.as_found(known, &before));
     let mut undo = match earlier.filter(|undo| is_in_doubt || base.is_none_or(|base| base == undo.base)) {
         Some(undo) if undo.changed.is_empty() => Undo { original: before, ..undo },
         Some(undo) => undo,
         None => Undo::new(base.unwrap_or(POISON), before, since),
     };
     undo.details.changed_before = Some(undo.changed.clone());
-    undo.changed.insert(within(piece * PIECE_BYTES, changed));
+    let Range { start, end } = within(piece * PIECE_BYTES, changed);
+    undo.changed.insert(start..end);
+    undo.details.written.resize(PIECE, 0);
+    undo.details.written[start as usize..end as usize].copy_from_slice(&after[start as usize..end as usize]);
     if state.patches.0.len() >= PATCHES_MAX {
         // Unchanged pieces still have their checksums in the ledger.
         state.patches.0.retain(|_, (undo, _)| !undo.changed.is_empty());
@@ -208,12 +236,12 @@ pub fn note(
 }
 
 impl Checksums {
-    /// The changes of the damaged piece at an offset, if they are known and it has not been damaged again.
+    /// The changes of the damaged piece at an offset, if they are known.
     /// `current` is its content, which is empty if the disk cannot read it.
     pub fn patch(&self, gfid: &Gfid, offset: u64, current: &[u8]) -> Option<Patch> {
         let piece = offset / PIECE_BYTES;
         let (undo, sums) = self.with(|ledger| ledger.header.state.patches.0.get(&(gfid.0, piece)).cloned())??;
-        let undo = undo.as_found(sums, if current.is_empty() { UNKNOWN } else { sum_of(current) })?;
-        Some(Patch { undo, current: [current, &[0; PIECE][current.len()..]].concat() })
+        let undo = undo.as_found(sums, current)?;
+        Some(Patch { current: undo.details.written.clone(), undo })
     }
 }

@@ -111,16 +111,19 @@ impl Ranges {
         }
     }
 
-    pub fn smallest_gap(&self) -> Option<Range<u64>> {
-        self.0.windows(2).map(|it| it[0].end..it[1].start).min_by_key(|gap| gap.end - gap.start)
+    /// Adds any number of ranges at once.
+    pub fn insert_all(&mut self, new: impl IntoIterator<Item = Range<u64>>) {
+        self.0.extend(new);
+        self.0.sort_unstable_by_key(|range| range.start);
+        self.0.dedup_by(|next, last| (next.start <= last.end).then(|| last.end = last.end.max(next.end)).is_some());
     }
 
-    /// Fills the smallest gaps until at most so many ranges are left.
-    pub fn coarsen(&mut self, most: usize) {
-        while self.0.len() > most
-            && let Some(gap) = self.smallest_gap()
-        {
-            self.insert(gap);
-        }
+    /// Fills the smallest gaps until at most so many ranges are left, and returns those gaps.
+    pub fn coarsen(&mut self, most: usize) -> Vec<Range<u64>> {
+        let mut gaps = Vec::from_iter(self.0.windows(2).map(|it| it[0].end..it[1].start));
+        gaps.sort_by_key(|gap| gap.end - gap.start);
+        gaps.truncate(self.0.len().saturating_sub(most));
+        self.insert_all(gaps.clone());
+        gaps
     }
 }

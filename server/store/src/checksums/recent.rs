@@ -110,8 +110,7 @@ impl Recent {
 
     /// Logs a change. Check `has_gap` afterwards.
     pub fn append(&mut self, record: &Record<'_>) {
-        self.current.has_gap = self.current.has_gap
-            || self.new_bytes() >= SEGMENT_BYTES_MAX
+        self.current.has_gap |= self.new_bytes() >= SEGMENT_BYTES_MAX
             || self.dir.encode(PREFIX, record).and_then(|bytes| self.write(bytes)).is_err();
     }
 

@@ -81,13 +81,10 @@ impl Row {
     }
 
     pub fn limit_unknown(&mut self) {
-        while self.unknown.all().len() > UNKNOWN_RANGES_MAX
-            && let Some(gap) = self.unknown.smallest_gap()
-        {
-            match self.doubted.contains(gap.start - 1) || self.doubted.contains(gap.end) {
-                true => self.doubt(gap),
-                false => self.unknown.insert(gap),
-            }
+        if self.unknown.all().len() > UNKNOWN_RANGES_MAX {
+            let mut gaps = self.unknown.coarsen(UNKNOWN_RANGES_MAX - UNKNOWN_RANGES_MAX / 16);
+            gaps.retain(|gap| self.doubted.contains(gap.start - 1) || self.doubted.contains(gap.end));
+            self.doubted.insert_all(gaps);
         }
     }
 }

@@ -90,7 +90,7 @@ impl Checksums {
         slot.run(|ledger| {
             let (found, mut wrong) = (sums_of(&data), Ranges::default());
             damaged = compare(ledger, subject, pieces, data.len(), &found)?;
-            ledger.unconfirmed.make_room(gfid, pieces.clone());
+            ledger.make_room_for_unconfirmed(gfid, damaged.all().len());
             let misfit = misfit(pieces, data.len(), ledger.size_for_reader(gfid, file)?.unwrap_or(0));
             for piece in damaged.clone().within(ALL).flatten() {
                 let found = found.get((piece - pieces.start) as usize).filter(|_| !misfit.contains(&piece));

@@ -18,6 +18,7 @@ use brickfs_common::snapshot::serving::{IMAGES_DIR, image_of};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::{has_checksums, reserve_percent};
 use brickfs_jobs::{Host, Job, JobKind};
+use brickfs_set::replication::repair;
 use brickfs_set::snapshots::{self, ImageState, Order};
 use brickfs_set::{SetEngine, Stop};
 use brickfs_store::checksums::Checksums;
@@ -65,6 +66,10 @@ pub(super) fn order(
         && !snapshots::is_complete(engine)
         && engine.jobs().list().iter().any(|job| job.kind == JobKind::RecoveryScan && !job.failing)
     {
+        return Ok(ImageState::Preparing(0));
+    }
+    // An image cannot be settled later, so it would keep such pieces as damaged.
+    if repair::is_settling(engine) {
         return Ok(ImageState::Preparing(0));
     }
     let creation = creation(volume).filter(|it| it.number == number && snapshots::is_complete(engine));

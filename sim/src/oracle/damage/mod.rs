@@ -88,7 +88,10 @@ fn replicas(cluster: &Cluster, gfid: Gfid) -> Vec<Replica> {
     let node_of = |member: &MemberMap| &cluster.nodes[node_index(member.node)];
     for set in map.live_sets() {
         let is_in_sync = |member: &MemberMap| set.in_sync.contains(&member.brick);
-        if !set.bricks().any(|it| is_in_sync(it) && node_of(it).disks.lock().has_named(set.id, gfid)) {
+        let has_name = |member: &MemberMap| node_of(member).disks.lock().has_named(set.id, gfid);
+        let mut in_sync = set.bricks().filter(|it| is_in_sync(it));
+        // A move deletes the file on one replica after the other.
+        if !(if map.has_moves() { in_sync.all(has_name) } else { in_sync.any(has_name) }) {
             continue;
         }
         let known = lock(&node_of(set.member(set.primary).unwrap()).map).1.clone();

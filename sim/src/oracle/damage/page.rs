@@ -143,6 +143,14 @@ impl Page {
     /// Takes the present state of the disks. If that is new, it returns the previous one.
     pub(super) fn update(&mut self, copies: Vec<PageCopy>, now: Duration) -> Option<Page> {
         let before = (self.copies != copies).then(|| self.clone());
+        // A heal passes the doubt on with the data.
+        for new in copies.iter().filter(|new| !new.replica.is_in_sync) {
+            let mut holders = self.copies.iter().filter(|old| old.stamp == new.stamp);
+            let is_new = holders.clone().all(|old| old.replica.node != new.replica.node);
+            if is_new && holders.any(|old| old.replica.is_in_sync && self.is_in_doubt(old)) {
+                self.doubts.insert((new.replica.node, new.stamp.head));
+            }
+        }
         self.copies = copies;
         // A replica that is being filled has holes.
         let is_damaged = |it: &&PageCopy| !it.is_intact() && (it.replica.is_in_sync || it.stamp.head != 0);

@@ -36,6 +36,7 @@ use bytes::Bytes;
 use choice::{Choice, Piece};
 pub(super) use pieces::answer;
 use pieces::{Mtimes, Step};
+pub use schedule::is_settling;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;

@@ -30,6 +30,8 @@ pub(super) struct Schedule {
     began_with: (u64, u64),
     queue: VecDeque<Chunk>,
     has_worker: bool,
+    /// The value of `began_with` in the last round that has reported something.
+    tried_with: Option<(u64, u64)>,
 }
 
 /// Reports the next marks of this brick.
@@ -45,6 +47,7 @@ pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
         if now_ms < schedule.resumes_at_ms + extra_ms {
             return;
         }
+        schedule.tried_with = (schedule.count > 0).then_some(schedule.began_with);
         (schedule.count, schedule.began_with) = (0, progress);
     }
     if !has_sources {
@@ -64,6 +67,15 @@ pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
         _ if replica.is_primary() => enqueue(shard, replica, &chunks),
         _ => replica.tell(replica.member.map().primary, Message::Damaged(chunks)),
     }
+}
+
+/// Whether this brick has unconfirmed pieces, unless a whole round of repairs has just failed to settle any.
+pub fn is_settling(engine: &SetEngine) -> bool {
+    let (Some(replica), checksums) = (engine.replica(), engine.disk().checksums()) else { return false };
+    let progress = (replica.member.map().epoch, checksums.repaired_pieces());
+    replica.is_in_sync()
+        && checksums.has_unconfirmed()
+        && replica.compares.repairs.schedule.tried_with != Some(progress)
 }
 
 /// Takes a report on the primary.

@@ -112,13 +112,13 @@ fn a_heal_applies_a_change_that_has_overwritten_a_part_of_the_damage() {
 }
 
 #[test]
-fn a_heal_applies_no_change_that_is_damaged_itself() {
+fn a_heal_applies_a_change_as_it_was_before_further_damage() {
     let [mut source, mut good] = [0, 1].map(Brick::with_file);
     source.rot(5000);
     source.write(FILE, 4500, b"first").unwrap();
     source.rot(4501);
     good.heal_from(&mut source).unwrap();
-    assert_eq!(good.read(FILE, 4096, 1), Err(DAMAGED));
+    assert_eq!(good.read(FILE, 4499, 6), Ok(b"\x01first".to_vec()));
 }
 
 #[test]

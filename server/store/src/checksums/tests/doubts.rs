@@ -66,6 +66,7 @@ fn a_block_that_was_lost_in_the_outage_is_not_healed_as_a_hole() {
     source.lose_power(|count| count - 1);
     good.heal_from(&mut source).unwrap();
     assert_eq!((good.verdict(4096), good.stored_byte(4096)), (Verdict::Provisional, 1));
+    assert_eq!([good, source].map(|brick| brick.checksums().has_provisional(&FILE)), [true, false]);
 }
 
 #[test]
@@ -202,4 +203,52 @@ fn checksums_that_were_computed_from_the_disk_survive_a_crash_before_the_checkpo
     brick.rot(100);
     brick.restart();
     assert_eq!(brick.read(FILE, 100, 1), Err(DAMAGED));
+}
+
+#[test]
+fn a_heal_back_from_its_own_copy_leaves_a_piece_its_vote() {
+    let (mut first, mut second) = (replica(0), Brick::new(1).in_epoch(0));
+    first.write(FILE, 0, &[2; 4096]).unwrap();
+    first.raw().sync_all().unwrap();
+    first.lose_power(|_| 0);
+    second.heal_from(&mut first).and_then(|()| first.heal_from(&mut second)).unwrap();
+    assert_eq!((first.verdict(0), second.verdict(0)), (Verdict::Unconfirmed, Verdict::Damaged));
+}
+
+#[test]
+fn without_replicas_a_tail_that_was_lost_in_an_outage_is_listed() {
+    let mut brick = Brick::new(0).with_small_files(2);
+    brick.write(FILE, 0, b"new").and(brick.truncate(nth(1), 0)).unwrap();
+    fs::ftruncate(&brick.raw(), 0).unwrap();
+    brick.lose_power(|count| count - 1);
+    brick.sync();
+    assert_eq!(brick.checksums().unverified(), [(FILE, 0..4096)]);
+}
+
+#[test]
+fn writes_are_logged_again_as_soon_as_a_full_disk_has_room() {
+    let mut brick = replica(0);
+    for (free, offset) in [(Some(0), 0), (None, 4096)] {
+        brick.disks.lock().fill(0, free);
+        brick.write(FILE, offset, &[2; 4096]).unwrap();
+    }
+    brick.restart();
+    assert_eq!((brick.verdict(0), brick.verdict(4096)), (Verdict::Unconfirmed, Verdict::Good));
+}
+
+#[test]
+fn a_piece_that_is_dropped_from_the_list_during_a_pass_keeps_its_newest_candidate() {
+    let mut brick = replica(0);
+    for byte in [1, 2] {
+        brick.sync();
+        brick.write(FILE, 0, &vec![byte; 4 << 20]).unwrap();
+    }
+    brick.fsync();
+    brick.rot(0);
+    brick.lose_power(|_| 0);
+    assert_eq!(brick.verdict(0), Verdict::Unconfirmed);
+    while brick.checksums().work().unwrap().bytes == 0 {}
+    brick.checksums().make_room_to_settle(&FILE, 0..1 << 30);
+    brick.sync();
+    assert_eq!(brick.checksums().known_sum(&FILE, 0), Some(crate::checksums::sum_of(&[2; 4096])));
 }

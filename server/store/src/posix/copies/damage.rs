@@ -199,14 +199,14 @@ fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Ins
     if let Some(right) = proven.or_else(|| is_trusted.then(trusted)?) {
         return Received::Provisional(right);
     }
-    if own.verdict == Verdict::Unconfirmed && is_in_doubt && (agrees || (is_current && changes.is_none())) {
+    // The source may only have been healed from this very piece.
+    let is_same_version = ours == theirs || (changes.is_none() && (is_current || (sum.is_some() && sum == own.sum)));
+    if own.verdict == Verdict::Unconfirmed && is_in_doubt && is_same_version {
         return Received::Unchanged;
     }
-    // Bytes that an earlier heal has kept are marked by now. A patch is of use only with the source's bytes.
-    match is_verified || (has_data && changes.is_none()) {
-        true => Received::Damaged { data: None, sum, patch: None, is_in_doubt },
-        false => Received::Damaged { data: Some(theirs), sum, patch, is_in_doubt },
-    }
+    // Even marked bytes may be verified ones that an earlier heal has kept.
+    let patch = patch.map(|patch| patch.with_since(details.unchanged_since));
+    Received::Damaged { data: (!has_data).then_some(theirs), sum, patch, is_in_doubt }
 }
 
 /// The part of an extent that lies in a range.
