@@ -1,6 +1,7 @@
 //! Damage that nobody has found yet when the power fails.
 
 use super::repairs::{GOOD, checksummed, corrupt, make_file};
+use super::snapshots::{ask_for_snapshot, failure};
 use super::support::*;
 use crate::disk::content::Corruption::{BadSector, FlippedByte};
 use brickfs_replication::message::{Message, ToMember, ToPrimary};
@@ -84,5 +85,21 @@ fn a_write_that_is_resent_from_a_rotten_piece_spares_the_replica_that_has_it() {
         stage.boot(2);
         stage.discard(answers);
         assert!(stage.read(file)[..4096] == [9; 4096]);
+    });
+}
+
+#[test]
+fn a_snapshot_waits_until_unconfirmed_pieces_are_settled() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+        rot_before_outage(stage, file, 0, 0..2);
+        (0..2).for_each(|node| stage.boot(node));
+        stage.until_caught(repairs);
+        ask_for_snapshot(stage, true);
+        stage.sleep(4_000);
+        assert!(stage.cluster.manager.volume().snapshots.all.is_empty());
+        stage.discard(repairs);
+        assert_eq!(failure(stage), None);
     });
 }

@@ -196,7 +196,8 @@ fn read_after_resend(events: &[Event]) -> Result<Vec<u8>, Errno> {
         stage.cluster.rules.end(reports, false);
         stage.discard(effects);
         let result = stage.call(read(file, 0, 1)).map(|_| stage.read(file)[..60].to_vec());
-        assert_eq!(stage.stored_data(2, 0, file)[0], 9, "node 2 has got the write from node 1");
+        let expected = if matches!(events[0], Event::Write(0, 4096)) { GOOD[0] } else { 9 };
+        assert_eq!(stage.stored_data(2, 0, file)[0], expected, "node 2 takes all but a whole damaged piece");
         stage.run(write(file, 0, &GOOD));
         result
     })

@@ -17,7 +17,7 @@ use brickfs_store::images::{path_of, swap};
 use brickfs_volume::snapshots::Call;
 use std::time::Duration;
 
-fn ask_for_snapshot(stage: &Stage, allows_copy: bool) {
+pub fn ask_for_snapshot(stage: &Stage, allows_copy: bool) {
     stage.command(manager::snapshot(
         &stage.cluster,
         SnapshotAction::Create { name: "s".into(), series: None, allows_copy },
@@ -25,7 +25,7 @@ fn ask_for_snapshot(stage: &Stage, allows_copy: bool) {
 }
 
 /// Waits for the end of the creation, and returns why it has failed.
-fn failure(stage: &Stage) -> Option<String> {
+pub fn failure(stage: &Stage) -> Option<String> {
     stage.rest();
     let snapshots = &stage.cluster.manager.volume().snapshots;
     assert_eq!(snapshots.all.is_empty(), snapshots.failure.is_some());
