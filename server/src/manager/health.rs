@@ -93,7 +93,9 @@ pub(super) fn bricks_here(manager: &Manager, state: &ClusterState, volume: Volum
     let sets = state.volume_by_id(volume).map_or(&[][..], |volume| &volume.map.sets[..]);
     for brick in &mut bricks {
         let set = sets.get(usize::from(brick.set.0));
-        brick.faults.extend(name_check::fault(state, host.notes_dir(), brick.brick));
+        if set.is_some_and(|set| !set.is_retired()) {
+            name_check::describe(state, host.notes_dir(), brick);
+        }
         brick.set_faults.extend(set.into_iter().flat_map(|set| findings::load(host.notes_dir(), volume, set)));
     }
     bricks

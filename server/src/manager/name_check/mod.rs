@@ -20,8 +20,9 @@ use crate::manager::ticks::every;
 use anyhow::Context as _;
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::state::ClusterState;
-use brickfs_common::health::{Cause, Fault};
+use brickfs_common::health::{BrickStatus, Cause, Fault};
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use brickfs_common::jobs::JobStatus;
 use brickfs_common::versions::CLUSTER_VERSION_0_5;
 use brickfs_jobs::{Job, JobKind};
 use brickfs_set::SetEngine;
@@ -81,11 +82,27 @@ fn sites(state: &ClusterState, node: &Arc<Node>, bricks: &Arc<Bricks>) -> Vec<Si
     maps.flat_map(|map| map.live_sets().filter_map(|set| site(map.id, set))).collect()
 }
 
-/// The fault of a brick with signs of a loss. A check without any does not affect the health, because every reboot has one.
-pub(super) fn fault(state: &ClusterState, notes: &Path, brick: BrickId) -> Option<Fault> {
-    let evidence = NameCheck::of(notes, brick).due()?.evidence?;
-    let message = format!("{evidence}, and the check of its names has not finished");
-    (state.cluster_version >= CLUSTER_VERSION_0_5).then(|| Fault::new(Cause::NamesUnchecked, message))
+/// Shows a due check as a job, also while it waits. Without signs of a loss it does not affect the health, because every
+/// reboot has one.
+pub(super) fn describe(state: &ClusterState, notes: &Path, status: &mut BrickStatus) {
+    let due = NameCheck::of(notes, status.brick).due();
+    let Some(due) = due.filter(|_| state.cluster_version >= CLUSTER_VERSION_0_5) else { return };
+    let message = due.evidence.map(|evidence| format!("{evidence}, and the check of its names has not finished"));
+    status.faults.extend(message.map(|message| Fault::new(Cause::NamesUnchecked, message)));
+    if !status.jobs.iter().any(|job| job.kind == JobKind::Comparison && job.subject.starts_with("names")) {
+        status.jobs.push(JobStatus {
+            kind: JobKind::Comparison,
+            subject: "names".to_owned(),
+            objects: 0,
+            bytes: 0,
+            done_ppm: None,
+            objects_per_second: 0,
+            bytes_per_second: 0,
+            seconds_left: None,
+            error: None,
+            failing: false,
+        });
+    }
 }
 
 fn with_engine<T>(host: &Host, volume: VolumeId, set: SetId, work: impl FnOnce(&mut SetEngine) -> T) -> Option<T> {
@@ -158,7 +175,9 @@ impl Site {
                 tracing::warn!(volume = %self.volume, set = %self.set, "the check of a brick's names will be repeated: {error:#}");
                 failed = Some((Instant::now(), (set.epoch, due.id)));
             }
-            sleep(TICK);
+            if self.check.due().is_some_and(|next| next.stage == due.stage) {
+                sleep(TICK);
+            }
         }
     }
 

@@ -153,6 +153,11 @@ impl Volume {
         self.wait("the schedule has taken a snapshot", "snapshot list", &[], |list| {
             list["snapshots"].as_array().into_iter().flatten().any(|row| row["series"] == "hourly")
         })?;
+        self.wait("the names are checked", "volume jobs", &[], |report| {
+            let mut subjects =
+                report["jobs"].as_array().into_iter().flatten().filter_map(|job| job["subject"].as_str());
+            report["unknown"][0].is_null() && !subjects.any(|subject| subject.starts_with("names"))
+        })?;
         self.wait_healthy()?;
         self.pause_schedule()?;
         self.wait_healthy()
