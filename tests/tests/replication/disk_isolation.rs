@@ -158,7 +158,12 @@ fn a_stop_fails_while_a_brick_on_another_node_cannot_be_closed() {
         let line = nodes.brickctl(1, &["volume", "stop", "hung"])?.refused(1)?;
         ensure!(line.contains("not in effect on node 'node-2': a brick is not responding"), "{line}");
         drop(frozen);
-        nodes.brickctl(1, &["volume", "start", "hung"])?.ok()?;
+        // The brick may still be closing, and the start then takes effect afterwards.
+        let start = nodes.brickctl(1, &["volume", "start", "hung"])?;
+        ensure!(start.code == Some(0) || start.stderr.contains("takes effect when it responds"), "{}", start.stderr);
+        eventually_ok("the brick is served", Duration::from_secs(30), || {
+            nodes.brickctl(1, &["volume", "status", "hung", "--check"])?.ok().map(drop)
+        })?;
         nodes.brickctl(1, &["volume", "stop", "hung"])?.ok().map(drop)
     });
 }

@@ -52,6 +52,9 @@ fn the_operator_can_accept_a_piece_that_waits_for_an_absent_replica() {
     case(LOOP_MOUNT, |case| {
         let mut powered = PoweredNodes::with_copies(case, Kind::Xfs)?;
         let name = rot_and_lose_power(&mut powered, &[2])?;
+        let mount = powered.mount()?;
+        ensure!(fs::metadata(mount.path().join(&name))?.len() == 16_384, "the set does not serve the file");
+        mount.unmount()?;
         powered.scrub().wait("the piece is refused", |status| status["damage"][0]["unreadable"] == true)?;
         powered.scrub().volume("scrub", &["accept", &format!("/{name}")])?.ok()?;
         must_be_listed_until_accepted(&powered, &name)

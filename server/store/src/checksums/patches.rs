@@ -50,7 +50,7 @@ impl Undo {
     }
 
     /// Leaves out the changes that a crash has undone. `current` is empty if the piece is unreadable.
-    fn as_found(mut self, [before, after]: [Sum; 2], current: &[u8]) -> Option<Undo> {
+    fn fit_to(mut self, [before, after]: [Sum; 2], current: &[u8]) -> Option<Undo> {
         let found = if current.is_empty() { UNKNOWN } else { sum_of(current) };
         if self.details.written.is_empty() {
             // It has no changes, or release 0.4.0 has stored it.
@@ -213,7 +213,7 @@ pub fn note(
     let since = ledger.epochs.doubts.filter(|_| is_in_doubt && base.is_some()).or(ledger.epochs.in_sync);
     drop_unmarked(ledger);
     let (state, sums) = (&mut ledger.header.state, [sum_of(&before), sum_of(after)]);
-    let earlier = state.patches.0.remove(&(gfid.0, piece)).and_then(|(undo, known)| undo.as_found(known, &before));
+    let earlier = state.patches.0.remove(&(gfid.0, piece)).and_then(|(undo, known)| undo.fit_to(known, &before));
     let mut undo = match earlier.filter(|undo| is_in_doubt || base.is_none_or(|base| base == undo.base)) {
         Some(undo) if undo.changed.is_empty() => Undo { original: before, ..undo },
         Some(undo) => undo,
@@ -241,7 +241,7 @@ impl Checksums {
     pub fn patch(&self, gfid: &Gfid, offset: u64, current: &[u8]) -> Option<Patch> {
         let piece = offset / PIECE_BYTES;
         let (undo, sums) = self.with(|ledger| ledger.header.state.patches.0.get(&(gfid.0, piece)).cloned())??;
-        let undo = undo.as_found(sums, current)?;
+        let undo = undo.fit_to(sums, current)?;
         Some(Patch { current: undo.details.written.clone(), undo })
     }
 }

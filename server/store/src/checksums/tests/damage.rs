@@ -148,7 +148,7 @@ fn a_heal_passes_any_number_of_bad_sectors_but_not_a_failed_disk() {
     let (mut source, mut new) = (Brick::with_file(0), Brick::new(1));
     source.write(FILE, 0, &vec![2; PIECES as usize * 4096]).unwrap();
     source.sync();
-    (0..PIECES).step_by(2).for_each(|piece| _ = source.disks.lock().corrupt(super::SET, FILE, piece * 4096, BadSector));
+    (0..PIECES).step_by(2).for_each(|piece| source.disks.lock().corrupt(super::SET, FILE, piece * 4096, BadSector));
     new.heal_from(&mut source).unwrap();
     new.lose_power(|count| count - 1);
     new.sync();
