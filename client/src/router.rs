@@ -32,6 +32,19 @@ pub(crate) struct Link {
     runtime: Option<Arc<Runtime>>,
 }
 
+impl Drop for Link {
+    fn drop(&mut self) {
+        release(self.runtime.take());
+    }
+}
+
+/// The last owner of a router can be a task of one of its sessions, where dropping another session's runtime would panic.
+fn release(runtime: Option<Arc<Runtime>>) {
+    if let Some(runtime) = runtime.and_then(Arc::into_inner) {
+        runtime.shutdown_background();
+    }
+}
+
 /// See the file's head.
 pub(crate) struct Router {
     /// By place, the one that was given first; more come when further nodes get members, none goes.
@@ -506,6 +519,14 @@ mod tests {
 
     fn space(total_bytes: u64) -> FopReply {
         FopReply { result: Ok(Answer::Space(StatFs { total_bytes, ..StatFs::default() })), ..FopReply::done(1) }
+    }
+
+    #[test]
+    fn a_task_of_one_session_can_release_the_runtime_of_another() {
+        let [own, other] = [(); 2].map(|()| new_runtime().unwrap());
+        let task = other.spawn(std::future::pending::<()>());
+        own.block_on(async { release(Some(other)) });
+        assert!(task.is_finished());
     }
 
     #[test]
