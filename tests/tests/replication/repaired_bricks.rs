@@ -135,14 +135,16 @@ fn a_brick_without_replicas_reports_its_losses() {
 }
 
 #[test]
-fn a_lost_name_is_reported_although_the_replicas_are_equal() {
+fn lost_names_and_files_are_reported_although_the_replicas_are_equal() {
     case(&DISKS, |case| {
         let (copies, disk) = start(case, 2)?;
         // A heal from the repaired primary leaves this state.
-        repair(&copies, &disk, |_| copies.members(0).iter().try_for_each(|(_, brick)| run_in(brick, "rm nameless")))?;
+        let losses = "rm nameless $(find . -samefile deleted)";
+        repair(&copies, &disk, |_| copies.members(0).iter().try_for_each(|(_, brick)| run_in(brick, losses)))?;
         eventually_ok("the status lists the loss", WITHIN, || {
             let status = copies.status(3)?;
-            ensure!(status["healthy"] == false && status.to_string().contains("has lost its name"), "{status:#}");
+            let lines = ["has lost its name", "has lost its handle"];
+            ensure!(status["healthy"] == false && lines.iter().all(|it| status.to_string().contains(it)), "{status:#}");
             Ok(())
         })
     });

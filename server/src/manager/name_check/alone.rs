@@ -1,7 +1,7 @@
-//! Finds what a brick without replicas has lost, from the traces: handles without names, and checksums without files.
+//! Finds what a brick has lost for good, from the traces: handles without names, and checksums without files.
 //!
-//! A replica looks only for the first kind, after its comparison. A heal from it may have removed the same names from the
-//! other replicas, which are then equal.
+//! A replica looks after its comparison. The others may be equal to it because they never had those files, or because a heal
+//! from it has removed the same names.
 
 use super::{Site, has_recovered};
 use anyhow::ensure;
@@ -43,11 +43,11 @@ impl Losses {
 /// Walks the brick once its ledger is complete, and reports new losses as damage.
 pub(super) fn check(site: &Site, id: u64, is_replica: bool) -> anyhow::Result<()> {
     let (path, checksums) = site.with(|engine| (engine.disk().path().to_owned(), engine.disk().checksums().clone()))?;
-    if !is_replica && checksums.status().is_rebuilding {
+    if checksums.status().is_rebuilding {
         return Ok(());
     }
     let job = site.job(if is_replica { "names of files" } else { "names" })?;
-    let rows = (!is_replica && checksums.is_on()).then(|| RowListing::new(&checksums)).transpose()?;
+    let rows = checksums.is_on().then(|| RowListing::new(&checksums)).transpose()?;
     let rows = |from, end, max| rows.as_ref().map_or(Ok(Vec::new()), |rows| rows.between(&checksums, from, end, max));
     let (start, mut losses) = job.load(id).unwrap_or((Walker::START, Losses::default()));
     let (mut walker, mut saved_at) =
