@@ -38,8 +38,8 @@ use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 
 const TICK: Duration = Duration::from_secs(1);
-/// A check that has failed is repeated after this time, or when the membership of its set changes.
-const RETRY_AFTER: Duration = Duration::from_secs(600);
+/// A check that has failed is repeated after this time at the latest, or when the membership of its set changes.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// Runs until it is dropped.
 pub(super) async fn run(node: Arc<Node>, bricks: Arc<Bricks>, asker: Asker) {
@@ -105,6 +105,11 @@ pub(super) fn describe(state: &ClusterState, notes: &Path, status: &mut BrickSta
     }
 }
 
+/// The first failure has often passed already, as when another node has not yet heard of a new snapshot.
+fn pause_after(failures: u32) -> Duration {
+    TICK.saturating_mul(2_u32.saturating_pow(failures)).min(RETRY_AFTER_MAX)
+}
+
 fn with_engine<T>(host: &Host, volume: VolumeId, set: SetId, work: impl FnOnce(&mut SetEngine) -> T) -> Option<T> {
     host.shard_with(volume, set)?.lock().brick(set).map(work)
 }
@@ -161,8 +166,10 @@ impl Site {
 
     fn run(&self, asker: &Asker) {
         let mut failed: Option<(Instant, (u64, u64))> = None;
+        let mut failures = 0;
         while let Some((set, due)) = self.map().zip(self.check.due()) {
-            let is_paused = failed.is_some_and(|(at, when)| when == (set.epoch, due.id) && at.elapsed() < RETRY_AFTER);
+            let is_paused =
+                failed.is_some_and(|(at, when)| when == (set.epoch, due.id) && at.elapsed() < pause_after(failures));
             let result = match due.stage {
                 _ if is_paused || !self.with(has_recovered).unwrap_or(false) => Ok(()),
                 Stage::Live if set.members.len() == 1 => alone::check(self, due.id, false),
@@ -173,6 +180,7 @@ impl Site {
             };
             if let (Err(error), Some(set)) = (result, self.map()) {
                 tracing::warn!(volume = %self.volume, set = %self.set, "the check of a brick's names will be repeated: {error:#}");
+                failures += 1;
                 failed = Some((Instant::now(), (set.epoch, due.id)));
             }
             if self.check.due().is_some_and(|next| next.stage == due.stage) {
@@ -194,5 +202,15 @@ impl Site {
             self.check.advance(id, Some(Stage::Images(image.number)))?;
         }
         Ok(self.check.advance(id, None)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_check_is_repeated_soon_and_then_less_often() {
+        assert_eq!([1, 2, 10, u32::MAX].map(|failures| pause_after(failures).as_secs()), [2, 4, 600, 600]);
     }
 }
