@@ -117,7 +117,7 @@ impl Ledger {
             #[cfg(any(test, feature = "simulated"))]
             _ if crate::sim::mistakes::Mistake::TrustsDataAfterCrash.is_planted() => Verdict::Unknown,
             None | Some(&UNKNOWN) => Verdict::Unknown,
-            _ if candidates == [UNMARKED] && self.header.state.doubts.has_replicas => Verdict::Damaged,
+            _ if candidates == [UNMARKED] => Verdict::Damaged,
             Some(_) => Verdict::Unconfirmed,
         })
     }
