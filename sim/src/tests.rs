@@ -169,7 +169,7 @@ fn a_resend_under_a_new_number_is_found() {
 
 #[test]
 fn an_unreported_power_loss_is_found() {
-    assert_found_in_client(ClientMistake::HidesPowerLoss, 120, "a sync has succeeded without its data");
+    assert_found_in_client(ClientMistake::HidesPowerLoss, 49, "a sync has succeeded without its data");
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn mistakes_with_queued_changes_are_found() {
         || (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).has_writeback && !Scenario::of(*seed).loses_power());
     for (mistake, known, symptom) in [
         (ClientMistake::ReturnsPermitEarly, 7, "another client misses"),
-        (ClientMistake::FsyncSkipsBacklog, 21, "a sync has succeeded without the queued"),
+        (ClientMistake::FsyncSkipsBacklog, 43, "a sync has succeeded without the queued"),
     ] {
         assert_shown(Scenario::of, known, seeds(), |it| mistake.during(|| run(it)), symptom);
     }
@@ -191,12 +191,12 @@ fn mistakes_with_queued_changes_are_found() {
 
 #[test]
 fn a_reply_before_the_backups_have_the_effect_is_found() {
-    assert_found(Mistake::RepliesEarly, 32, "acknowledged data is lost");
+    assert_found(Mistake::RepliesEarly, 3, "acknowledged data is lost");
 }
 
 #[test]
 fn a_backup_that_drops_results_is_found() {
-    assert_found(Mistake::BackupDropsResult, 6, "did not run exactly once");
+    assert_found(Mistake::BackupDropsResult, 2, "did not run exactly once");
 }
 
 #[test]
@@ -211,12 +211,12 @@ fn a_new_primary_that_ignores_transactions_is_found() {
 
 #[test]
 fn a_redo_that_trusts_an_interrupted_append_is_found() {
-    assert_found(Mistake::RedoTrustsAppend, 273, "did not run exactly once");
+    assert_found(Mistake::RedoTrustsAppend, 62, "did not run exactly once");
 }
 
 #[test]
 fn a_crash_that_makes_rot_valid_is_found() {
-    assert_found(Mistake::TrustsDataAfterCrash, 27, DAMAGE_IS_READ);
+    assert_found(Mistake::TrustsDataAfterCrash, 25, DAMAGE_IS_READ);
 }
 
 #[test]
@@ -226,18 +226,18 @@ fn a_heal_that_overwrites_the_last_good_copy_is_found() {
 
 #[test]
 fn an_fsync_that_syncs_nothing_is_found() {
-    assert_found(Mistake::SkipsSync, 46, "synced data is lost");
+    assert_found(Mistake::SkipsSync, 68, "synced data is lost");
 }
 
 #[test]
 fn a_write_that_recalls_no_lease_is_found() {
-    assert_found(Mistake::WriteRecallsNothing, 3, "the coherent mount is stale");
+    assert_found(Mistake::WriteRecallsNothing, 0, "the coherent mount is stale");
     assert_found(Mistake::WriteRecallsNothing, 3, "the loose mount is stale");
 }
 
 #[test]
 fn a_backup_that_serves_any_version_is_found() {
-    assert_found(Mistake::BackupServesAnyVersion, 1, "Overwritten in");
+    assert_found(Mistake::BackupServesAnyVersion, 5, "Overwritten in");
 }
 
 #[test]

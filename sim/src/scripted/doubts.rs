@@ -93,7 +93,8 @@ fn a_snapshot_waits_until_unconfirmed_pieces_are_settled() {
     play(checksummed(2), |stage| {
         let file = make_file(stage);
         let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
-        rot_before_outage(stage, file, 0, 0..2);
+        stage.kill(1);
+        rot_before_outage(stage, file, 0, 0..1);
         (0..2).for_each(|node| stage.boot(node));
         stage.until_caught(repairs);
         ask_for_snapshot(stage, true);

@@ -73,9 +73,10 @@ pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
 pub fn is_settling(engine: &SetEngine) -> bool {
     let (Some(replica), checksums) = (engine.replica(), engine.disk().checksums()) else { return false };
     let progress = (replica.member.map().epoch, checksums.repaired_pieces());
+    let schedule = &replica.compares.repairs.schedule;
     replica.is_in_sync()
         && checksums.has_unconfirmed()
-        && replica.compares.repairs.schedule.tried_with != Some(progress)
+        && (schedule.has_worker || schedule.tried_with != Some(progress))
 }
 
 /// Takes a report on the primary.
