@@ -182,6 +182,7 @@ fn an_append_whose_record_is_lost_needs_no_other_replica() {
     brick.raw().sync_all().unwrap();
     brick.lose_power(|_| 0);
     assert_eq!(brick.read(FILE, size, 99), Ok(b"synced, more".to_vec()));
+    assert_eq!(brick.checksums().unverified(), []);
 }
 
 #[test]
