@@ -104,3 +104,20 @@ fn a_snapshot_waits_until_unconfirmed_pieces_are_settled() {
         assert_eq!(failure(stage), None);
     });
 }
+
+#[test]
+fn rot_on_all_replicas_is_not_accepted_while_an_incoming_brick_is_away() {
+    play(Scenario { nodes: 3, ..checksummed(2) }, |stage| {
+        let file = make_file(stage);
+        let to_incoming =
+            stage.lose(|message| message.to == Host::Node(2) && matches!(message.body, Body::Replica(..)));
+        stage.replace_brick(0, 1, 2);
+        stage.until_caught(to_incoming);
+        corrupt(stage, 1, file, 6, FlippedByte);
+        rot_before_outage(stage, file, 0, 0..2);
+        (0..2).for_each(|node| stage.boot(node));
+        assert_eq!(stage.call(read(file, 0, 9)).err(), Some(Errno::EIO));
+        stage.run(write(file, 0, &GOOD));
+        stage.discard(to_incoming);
+    });
+}

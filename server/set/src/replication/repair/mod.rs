@@ -24,7 +24,7 @@ use super::shard::{Shard, ShardState as _};
 use crate::admission::rules::{Rule, Verdict, wait_if};
 use crate::commit::Change;
 use crate::{SetEngine, Stop};
-use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::volume_spec::has_checksums;
@@ -173,11 +173,17 @@ async fn wait_for_absent(shard: &impl Shard, set: SetId) -> bool {
     receiver.await.is_ok()
 }
 
-/// Whether no replica is out of sync, apart from those that have nothing of their own or that the operator does without.
+/// Whether a repair reaches every replica that counts, or the operator does without the others.
 fn asks_all(engine: &SetEngine, gfid: &Gfid) -> bool {
-    let Some(set) = engine.replica().map(|replica| replica.member.map()) else { return true };
-    set.members.iter().all(|member| set.in_sync.contains(&member.brick) || set.fresh.contains(&member.brick))
+    engine.replica().is_none_or(|replica| has_no_absent_copy(replica.member.map()))
         || engine.disk().checksums().is_waived(gfid)
+}
+
+/// An incoming brick may have got a piece before it rotted. A brick that is being refilled is not waited for, because a lone
+/// replica would refuse its last writes for the whole refill.
+fn has_no_absent_copy(set: &SetMap) -> bool {
+    let is_asked = |brick| set.in_sync.contains(brick) || set.fresh.contains(brick);
+    set.incoming.is_none() && set.members.iter().all(|member| is_asked(&member.brick))
 }
 
 /// Lets another replica serve a short range that repairs have not made readable here. Fails if none can.
