@@ -53,3 +53,12 @@ pub fn drop_kernel_caches() -> anyhow::Result<()> {
     let path = "/proc/sys/vm/drop_caches";
     fs::write(path, "2").at(path)
 }
+
+/// The bytes that were read again on this machine because the kernel had reclaimed their pages. Invalidated pages do not count.
+pub fn bytes_refaulted() -> anyhow::Result<u64> {
+    // Reading this adds the counts that each CPU has not reported yet.
+    fs::read("/proc/sys/vm/stat_refresh").ok();
+    let counters = fs::read_to_string("/proc/vmstat")?;
+    let pages = counters.lines().find_map(|line| line.strip_prefix("workingset_refault_file "));
+    Ok(pages.unwrap_or("0").parse::<u64>()? * 4096)
+}

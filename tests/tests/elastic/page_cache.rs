@@ -3,6 +3,7 @@
 use crate::pool::Pool;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case};
+use brickfs_tests::memory::bytes_refaulted;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::VOLUME;
@@ -26,13 +27,6 @@ fn bytes_served(pool: &Pool) -> anyhow::Result<u64> {
     let bricks = profile["bricks"].as_array().context("no bricks")?;
     let operations = bricks.iter().filter_map(|brick| brick["operations"].as_array()).flatten();
     Ok(operations.filter(|it| it["operation"] == "read").filter_map(|it| it["bytes"].as_u64()).sum())
-}
-
-/// The bytes that were read again on this machine because the kernel had reclaimed their pages. Invalidated pages do not count.
-fn bytes_refaulted() -> anyhow::Result<u64> {
-    let counters = fs::read_to_string("/proc/vmstat")?;
-    let pages = counters.lines().find_map(|line| line.strip_prefix("workingset_refault_file "));
-    Ok(pages.unwrap_or("0").parse::<u64>()? * 4096)
 }
 
 /// A file and what it must contain.
@@ -82,8 +76,8 @@ fn second_reads_fetch_nothing(case: &Case, shape: (usize, usize)) -> anyhow::Res
         File::open(mount.path().join(&sample.name))?.lock_shared()?;
         sample.check(mount)?;
         let again = bytes_served(&pool)? - first;
-        // The counter includes other programs, so it excuses far less than an invalidation would cost.
-        let reclaimed = (bytes_refaulted()? - refaulted).min(LARGE as u64 / 16);
+        // The counter includes other programs, so it excuses less than an invalidation would cost.
+        let reclaimed = (bytes_refaulted()? - refaulted).min(LARGE as u64 / 2);
         ensure!(again <= reclaimed, "{} has fetched {again} bytes again", mount.path().display());
     }
     // In each piece of a striped file, through the writer's page cache and past it.

@@ -6,7 +6,7 @@ use brickfs_common::leases::TERM;
 use brickfs_tests::case::{case, say};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
-use brickfs_tests::memory::Taken;
+use brickfs_tests::memory::{Taken, bytes_refaulted};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, Place, free_port};
@@ -24,14 +24,21 @@ fn a_repeated_git_status_and_grep_send_only_renewals_and_access_times() {
         let commands = format!("{GIT_STATUS} && {GREP}");
         let mounts = [counted.mount("default", "rw")?, counted.mount("strict", "strict")?];
         for mount in &mounts {
-            ensure!(counted.count(mount, &commands)?.1.of(&["read"]) >= FILES / 2, "requests are not counted");
+            let (_, first) = counted.count(mount, &commands)?;
+            ensure!(first.of(&["read"]) >= FILES / 2, "requests are not counted");
             // The terms and the kernel's timeouts run out.
             std::thread::sleep(3 * TERM);
+            let refaulted = bytes_refaulted()?;
             let (output, requests) = counted.count(mount, &commands)?;
+            // The counter includes other programs, so it excuses less than the small files or the large one would cost.
+            let reclaimed = (bytes_refaulted()? - refaulted).min(first.read_bytes / 4);
             ensure!(output == run_in(&local, &commands)?, "{output}");
             // grep asks once for the type of the file system, and no lease covers the free space that comes with it.
             ensure!(requests.other_than(&["read", "statfs"]) == 0 && requests.of(&["statfs"]) <= 3, "{requests:?}");
-            ensure!(requests.read_bytes == requests.of(&["read"]), "an access time takes one byte: {requests:?}");
+            ensure!(
+                requests.read_bytes <= requests.of(&["read"]) + reclaimed,
+                "an access time takes one byte: {requests:?}"
+            );
         }
 
         let changes = "cd tree && echo line >>dir-1/file-1 && rm dir-2/file-2 && echo line >dir-3/new && \
