@@ -56,7 +56,8 @@ impl Bricks {
         for (path, is_dir) in walk(dot, |path| path == Path::new("log"))? {
             let mut parts = path.iter();
             let place = parts.next().unwrap_or_default();
-            if is_dir || place == "format" {
+            // A heal keeps the unsynced files that the primary has lost in a power loss.
+            if is_dir || place == "format" || path.starts_with("aside/unconfirmed") {
                 continue;
             }
             if place == "claims" {
