@@ -76,8 +76,8 @@ fn second_reads_fetch_nothing(case: &Case, shape: (usize, usize)) -> anyhow::Res
         File::open(mount.path().join(&sample.name))?.lock_shared()?;
         sample.check(mount)?;
         let again = bytes_served(&pool)? - first;
-        // The counter includes other programs, so it excuses less than an invalidation would cost.
-        let reclaimed = (bytes_refaulted()? - refaulted).min(LARGE as u64 / 2);
+        // The counter includes other programs, so it excuses far less than an invalidation would cost.
+        let reclaimed = (bytes_refaulted()? - refaulted).min(LARGE as u64 / 16);
         ensure!(again <= reclaimed, "{} has fetched {again} bytes again", mount.path().display());
     }
     // In each piece of a striped file, through the writer's page cache and past it.
