@@ -151,6 +151,7 @@ impl Manager {
         drop(self.thread.run(snapshots::restore::watch(self.node.clone())));
         drop(self.thread.run(snapshots::scheduler::run(self.node.clone())));
         drop(self.thread.run(snapshots::upkeep::run(self.node.clone(), self.bricks.clone())));
+        drop(self.thread.run(set_care::spread_primaries(self.node.clone(), self.bricks.clone())));
         drop(self.thread.run(name_check::run(self.node.clone(), self.bricks.clone(), self.asker())));
         drop(self.thread.run(self.scrubber.clone().run(self.node.clone(), self.asker())));
     }

@@ -12,6 +12,8 @@
 //! applied is not sent again; the next look, here or elsewhere, decides anew. One that comes late meets the epochs that it
 //! names, or changes nothing.
 
+use crate::manager::bricks::Bricks;
+use crate::manager::name_check::primary::approve_move;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::raft::Outcome;
 use crate::manager::ticks::every;
@@ -65,17 +67,27 @@ impl Returns {
 /// Cares for the sets while this node leads, until it is dropped.
 pub async fn run(node: Arc<Node>) {
     let mut ticks = every(INTERVAL);
-    let (mut returns, mut leads) = (Returns::default(), Leads::default());
+    let mut returns = Returns::default();
     loop {
         ticks.tick().await;
         // One thing after the other, until nothing is left to do or something could not be done.
         while care_once(&node, &mut returns).await {}
-        if let Some((state, heard)) = heard_as_leader(&node, LEASE_MS) {
-            propose_all(&node, leads.plan(&state, &heard, now_ms()), &mut returns).await;
-        }
         if node.member.fault().is_some() {
             return;
         }
+    }
+}
+
+/// Spreads the primaries while this node leads. It is apart from `run` because it asks bricks, which must not delay a failover.
+pub(super) async fn spread_primaries(node: Arc<Node>, bricks: Arc<Bricks>) {
+    let (mut ticks, mut leads) = (every(INTERVAL), Leads::default());
+    while node.member.fault().is_none() {
+        ticks.tick().await;
+        let Some((state, heard)) = heard_as_leader(&node, LEASE_MS) else { continue };
+        let (moves, host) = (leads.plan(&state, &heard, now_ms()), bricks.host());
+        let approved = join_all(moves.into_iter().map(|command| approve_move(&node, &host, command))).await;
+        let approved: Vec<Command> = approved.into_iter().flatten().collect();
+        propose_all(&node, approved, &mut Returns::default()).await;
     }
 }
 

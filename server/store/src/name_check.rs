@@ -17,10 +17,11 @@ static CHANGING: Mutex<()> = Mutex::new(());
 static OPENINGS: AtomicU64 = AtomicU64::new(0);
 
 /// What a check covers next.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Stage {
     /// The volume's present files.
+    #[default]
     Live,
     /// The files of a replica to which the comparison has given no name back.
     Nameless,
@@ -29,7 +30,7 @@ pub enum Stage {
 }
 
 /// A check that has not finished.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Due {
     /// A random number, so that a check which began before a further mount does not count for that.
     pub id: u64,
@@ -37,6 +38,9 @@ pub struct Due {
     pub stage: Stage,
     /// A sign that files were really lost. It makes the volume unhealthy.
     pub evidence: Option<String>,
+    /// The sign points to this brick, and not just to a difference in its set.
+    #[serde(default)]
+    pub was_repaired: bool,
 }
 
 /// What a node knows about the names of one brick.
@@ -96,8 +100,8 @@ impl NameCheck {
     pub fn advance(&self, id: u64, next: Option<Stage>) -> io::Result<()> {
         self.change(|record| {
             if record.due.as_ref().is_some_and(|due| due.id == id) {
-                let evidence = record.due.take().and_then(|due| due.evidence).filter(|_| next == Some(Stage::Nameless));
-                record.due = next.map(|stage| Due { id, stage, evidence });
+                let signs = record.due.take().filter(|_| next == Some(Stage::Nameless)).unwrap_or_default();
+                record.due = next.map(|stage| Due { id, stage, ..signs });
             }
         })
     }
@@ -112,10 +116,12 @@ impl NameCheck {
             if is_new {
                 *record = Record::default();
             } else if record.opened_as != opened_as {
-                let was_repaired = found != 0 && found != record.lost_and_found && !record.opened_as.is_empty();
-                let evidence = was_repaired.then(|| "a repair of its file system has filled lost+found".to_owned());
-                let evidence = evidence.or(record.due.take().and_then(|due| due.evidence));
-                record.due = Some(Due { id: fs::random(&dot) as u64, stage: Stage::Live, evidence });
+                let due = record.due.get_or_insert_default();
+                (due.id, due.stage) = (fs::random(&dot) as u64, Stage::Live);
+                if found != 0 && found != record.lost_and_found && !record.opened_as.is_empty() {
+                    due.evidence = Some("a repair of its file system has filled lost+found".to_owned());
+                    due.was_repaired = true;
+                }
             }
             (record.opened_as, record.lost_and_found) = (opened_as, found);
         })?;

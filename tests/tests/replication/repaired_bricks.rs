@@ -72,6 +72,43 @@ fn a_repaired_primary_gets_back_its_files_and_those_of_its_image() {
     });
 }
 
+fn wait_for_checks(copies: &Copies) -> anyhow::Result<()> {
+    eventually_ok("the names are checked", WITHIN, || {
+        let jobs = copies.nodes.json(3, &["volume", "jobs", VOLUME])?;
+        ensure!(!jobs.to_string().contains(r#""names"#), "{jobs:#}");
+        Ok(())
+    })
+}
+
+#[test]
+fn an_unchecked_primary_hands_over_before_any_difference_is_found() {
+    case(&DISKS, |case| {
+        let (copies, disk) = start(case, 2)?;
+        repair(&copies, &disk, |_| Ok(()))?;
+        wait_for_checks(&copies)?;
+        ensure!(copies.primary(0, 3)?.0 == 2);
+        copies.wait_whole(3)
+    });
+}
+
+#[test]
+fn among_unchecked_replicas_only_a_repaired_primary_hands_over() {
+    case(&DISKS, |case| {
+        let (copies, disk) = start(case, 2)?;
+        // With this many directories, the handover interrupts the recovery scan.
+        let mount = copies.mount(3, "m")?;
+        run_in(mount.path(), "mkdir $(seq 300)").and(mount.unmount())?;
+        for (script, primary) in [("true", 1), ("mkdir -p ../lost+found/131; touch .brickfs/unseen", 2)] {
+            repair(&copies, &disk, |brick| {
+                run_in(copies.nodes.state_dir(2), "rm bricks/names/*").and(run_in(brick, script))
+            })?;
+            wait_for_checks(&copies)?;
+            ensure!(copies.primary(0, 3)?.0 == primary, "{script}");
+        }
+        copies.wait_whole(3)
+    });
+}
+
 #[test]
 fn the_recovery_scan_keeps_files_whose_names_only_the_primary_has_lost() {
     case(&DISKS, |case| {

@@ -62,6 +62,17 @@ pub fn has_all_data(engine: &SetEngine) -> bool {
     if engine.replica().is_some() { is_good_copy(engine) } else { !engine.has_failed() }
 }
 
+/// Whether a replica is in sync and healed, and another one is the primary.
+pub fn is_equal_backup(engine: &SetEngine) -> bool {
+    is_equal_replica(engine) && engine.replica().is_some_and(|replica| !replica.is_primary())
+}
+
+/// Whether a replica can give up the primary role or take it, without losing a pending scan or returning the role at once.
+pub fn can_change_role(engine: &SetEngine) -> bool {
+    let is_suitable = |it: &Replica| it.is_primary() || !it.is_stopping && super::unreadable::faults(engine).is_empty();
+    is_equal_replica(engine) && !engine.store.is_unseen() && engine.replica().is_some_and(is_suitable)
+}
+
 /// Whether a replica needs no heal of its live data. An incoming brick gets there before it joins its set.
 pub fn is_caught_up(engine: &SetEngine) -> bool {
     is_equal_replica(engine) || !engine.has_failed() && engine.replica().is_some_and(|it| it.member.is_caught_up())

@@ -5,11 +5,13 @@
 //! |---|---|
 //! | this one | keeps a thread for each brick whose check is due |
 //! | `replicas` | compares a replica with the others, and restores what it lacks |
+//! | `primary` | prefers a primary whose names are checked |
 //! | `alone` | reports the losses that no replica can restore |
 //! | `images` | compares an image with the others, and has an incomplete one healed |
 
 mod alone;
 pub(super) mod images;
+pub(super) mod primary;
 pub(super) mod replicas;
 
 use crate::brick::host::Host;
@@ -26,7 +28,7 @@ use brickfs_common::jobs::JobStatus;
 use brickfs_common::versions::CLUSTER_VERSION_0_5;
 use brickfs_jobs::{Job, JobKind};
 use brickfs_set::SetEngine;
-use brickfs_set::replication::status::{has_all_data, needs_scan};
+use brickfs_set::replication::status::{has_all_data, is_equal_backup, needs_scan};
 use brickfs_store::name_check::{NameCheck, Stage};
 use brickfs_volume::images::ImageAt;
 use futures::executor::block_on;
@@ -116,7 +118,8 @@ fn with_engine<T>(host: &Host, volume: VolumeId, set: SetId, work: impl FnOnce(&
 
 /// Whether a brick has recovered from any power loss, whose leftovers would look like losses.
 fn has_recovered(engine: &mut SetEngine) -> bool {
-    has_all_data(engine) && !needs_scan(engine)
+    // A former primary stays in doubt although its successor finishes the scan.
+    is_equal_backup(engine) || has_all_data(engine) && !needs_scan(engine)
 }
 
 /// One brick. It holds the node weakly, so that it never delays a shutdown.
@@ -166,15 +169,16 @@ impl Site {
 
     fn run(&self, asker: &Asker) {
         let mut failed: Option<(Instant, (u64, u64))> = None;
-        let mut failures = 0;
+        let (mut failures, mut handovers) = (0, 0);
         while let Some((set, due)) = self.map().zip(self.check.due()) {
             let is_paused =
                 failed.is_some_and(|(at, when)| when == (set.epoch, due.id) && at.elapsed() < pause_after(failures));
             let result = match due.stage {
-                _ if is_paused || !self.with(has_recovered).unwrap_or(false) => Ok(()),
-                Stage::Live if set.members.len() == 1 => alone::check(self, due.id, false),
+                _ if is_paused => Ok(()),
+                Stage::Live if set.members.len() > 1 => replicas::check(self, asker, &set, &mut handovers),
+                _ if !self.with(has_recovered).unwrap_or(false) => Ok(()),
+                Stage::Live => alone::check(self, due.id, false),
                 Stage::Nameless => alone::check(self, due.id, true),
-                Stage::Live => replicas::check(self, asker, &set),
                 Stage::Images(below) if set.is_whole() => self.check_images(due.id, below),
                 Stage::Images(_) => Ok(()),
             };
