@@ -39,7 +39,7 @@ use brickfs_set::replication::{outage_file, past};
 use brickfs_set::transactions::{power_loss, scan_record};
 use brickfs_store::format::DOT_DIR;
 use brickfs_store::log::EffectLog;
-use brickfs_store::name_check::NameCheck;
+use brickfs_store::name_check::{NameCheck, Opening};
 use brickfs_store::notes::{BrickNote, Noted};
 use brickfs_store::posix::PosixStore;
 use brickfs_store::posix::bad_copy::check_copy;
@@ -101,9 +101,10 @@ impl Machine for LocalMachine {
         let was_served = adopt::was_served(path) || last_run(&path.join(DOT_DIR)).is_ok_and(|run| run > 0);
         let (store, effects) = open_store(map, set, member, &self.notes, now())?;
         let is_new = set.fresh.contains(&member.brick) || !(was_served || images::swap::is_marked(path));
-        if split_name(&map.name).1.is_none()
-            && let Err(error) = NameCheck::of(&self.notes, member.brick).note_opening(path, is_new)
-        {
+        let is_live = split_name(&map.name).1.is_none();
+        let lost_journal = is_live && set.members.len() == 1 && store.watch_journal();
+        let opening = Opening { is_new, is_alone: set.in_sync == [member.brick], lost_journal };
+        if is_live && let Err(error) = NameCheck::of(&self.notes, member.brick).note_opening(path, opening) {
             tracing::warn!(
                 brick = member.path,
                 "the brick is not checked for lost files before its next start: {error}"

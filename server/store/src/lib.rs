@@ -10,6 +10,7 @@ pub mod adopt;
 pub mod aside;
 pub mod barrier_stamp;
 pub mod checksums;
+mod commit_stamp;
 pub mod condition;
 mod feed;
 pub mod files;

@@ -19,6 +19,8 @@ pub const SEGMENT_BYTES: u64 = 4 << 20;
 const MAGIC: &[u8; 8] = b"BFSLOG01";
 /// Bytes before the first record of a segment.
 pub const HEADER_BYTES: u64 = 32;
+/// Where the header has 16 bytes for `commit_stamp`.
+pub(crate) const STAMP_OFFSET: u64 = 16;
 /// Longest record: an xattr of 64 KiB with names, with room.
 pub const RECORD_MAX_BYTES: u64 = 512 << 10;
 /// The rest of a segment is only read if its end mark is not within this many bytes.

@@ -41,6 +41,23 @@ pub struct Due {
     /// The sign points to this brick, and not just to a difference in its set.
     #[serde(default)]
     pub was_repaired: bool,
+    /// No other replica was in sync when the repair was noticed.
+    #[serde(default)]
+    pub was_alone: bool,
+    /// See `Opening::lost_journal`.
+    #[serde(default)]
+    pub lost_journal: bool,
+}
+
+/// What is known about a brick when it opens.
+#[derive(Clone, Copy, Default)]
+pub struct Opening {
+    /// It has never been served, so it has lost nothing.
+    pub is_new: bool,
+    /// No other replica is in sync.
+    pub is_alone: bool,
+    /// It has no replicas, and the journal of its file system was discarded.
+    pub lost_journal: bool,
 }
 
 /// What a node knows about the names of one brick.
@@ -106,21 +123,25 @@ impl NameCheck {
         })
     }
 
-    /// Makes a check due if the brick was mounted or replaced since it was last opened. One that `is_new` has lost nothing.
-    pub fn note_opening(&self, brick: &Path, is_new: bool) -> io::Result<()> {
+    /// Makes a check due if the brick was mounted or replaced since it was last opened.
+    pub fn note_opening(&self, brick: &Path, opening: Opening) -> io::Result<()> {
         let dot = File::open(brick.join(DOT_DIR))?;
         let (stat, birth) = (fs::fstat(&dot)?, fs::size_and_birth(&dot)?.1.unwrap_or(0));
         let opened_as = format!("{} {} {birth}", fs::this_mount(&dot)?.trim(), stat.st_ino);
         let found = digest_lost_and_found(brick, stat.st_dev).unwrap_or(0);
         self.change(|record| {
-            if is_new {
+            if opening.is_new {
                 *record = Record::default();
             } else if record.opened_as != opened_as {
                 let due = record.due.get_or_insert_default();
                 (due.id, due.stage) = (fs::random(&dot) as u64, Stage::Live);
-                if found != 0 && found != record.lost_and_found && !record.opened_as.is_empty() {
-                    due.evidence = Some("a repair of its file system has filled lost+found".to_owned());
+                let has_found = found != 0 && found != record.lost_and_found && !record.opened_as.is_empty();
+                if has_found || opening.lost_journal {
+                    let sign = if has_found { "filled lost+found" } else { "discarded the journal" };
+                    due.evidence = Some(format!("a repair of its file system has {sign}"));
                     due.was_repaired = true;
+                    due.was_alone |= opening.is_alone;
+                    due.lost_journal |= opening.lost_journal;
                 }
             }
             (record.opened_as, record.lost_and_found) = (opened_as, found);
@@ -147,7 +168,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join(DOT_DIR)).unwrap();
         let check = NameCheck::of(dir.path(), BrickId([1; 16]));
-        let open = |is_new| check.note_opening(dir.path(), is_new).map(|()| check.due()).unwrap();
+        let open = |is_new| {
+            check.note_opening(dir.path(), Opening { is_new, ..Opening::default() }).map(|()| check.due()).unwrap()
+        };
         let remount = || check.change(|it| it.opened_as = "another".into()).map(|()| open(false).unwrap()).unwrap();
         assert_eq!((open(true), open(false)), (None, None));
         let (first, second) = (remount(), remount());

@@ -7,6 +7,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::Need;
 use brickfs_tests::run::shell;
+use serde_json::Value;
 use std::path::Path;
 use std::time::Duration;
 
@@ -168,6 +169,65 @@ fn a_brick_without_replicas_reports_its_losses() {
             ensure!(status["healthy"] == false && lines.iter().all(|it| status.to_string().contains(it)), "{status:#}");
             Ok(())
         })
+    });
+}
+
+/// Cuts the power of the first node after `work` in a mount, and returns the status after the check of its names.
+fn outage(
+    copies: &mut Copies,
+    disk: &LoopFs,
+    work: &str,
+    repair: impl FnOnce() -> anyhow::Result<()>,
+) -> anyhow::Result<Value> {
+    // A freeze empties the journal, as XFS does every 30 s.
+    drop(disk.freeze()?);
+    let mount = copies.mount(3, "m")?;
+    run_in(mount.path(), work).and(mount.unmount())?;
+    copies.nodes.kill(1)?;
+    disk.lose_power()?;
+    repair()?;
+    copies.nodes.start(1)?;
+    eventually_ok("the names are checked", WITHIN, || {
+        run_in(copies.nodes.state_dir(1), r#"grep -q '"due":null' bricks/names/*"#)?;
+        let status = copies.status(3)?;
+        ensure!(status["bricks"][0]["online"] == true && status["bricks"][0]["mending"] == false, "{status:#}");
+        Ok(())
+    })?;
+    wait_for_checks(copies)?;
+    copies.status(3)
+}
+
+#[test]
+fn a_discarded_journal_without_replicas_is_reported_until_a_restart() {
+    case(&[&DISKS[..], &[Need::Program("xfs_repair")]].concat(), |case| {
+        let (mut copies, disk) = start(case, 1)?;
+        outage(&mut copies, &disk, "rm -r gone; echo 1 > kept; sync kept", || disk.mount_again())?;
+        copies.wait_whole(3)?;
+        let discard = |device: &str| shell(r#"PATH="$PATH:/usr/sbin" xfs_repair -L "$1""#, &[&device])?.ok().map(drop);
+        // Commits within 0.1 s share a stamp.
+        let status =
+            outage(&mut copies, &disk, "sleep 0.1; echo 2 > late; sync late", || disk.while_unmounted(discard))?;
+        ensure!(status["healthy"] == false && status.to_string().contains("was discarded"), "{status:#}");
+        outage(&mut copies, &disk, "echo 3 > later; sync later", || disk.mount_again())?;
+        copies.wait_whole(3)
+    });
+}
+
+#[test]
+fn the_recovery_from_a_power_loss_reports_what_a_repair_has_lost() {
+    case(&DISKS, |case| {
+        let (mut copies, disk) = start(case, 1)?;
+        let brick = copies.members(0)[0].1.clone();
+        let lose = |script| disk.mount_again().and_then(|()| run_in(&brick, script));
+        // An interrupted deletion looks the same.
+        let status = outage(&mut copies, &disk, "true", || lose("rm bare-file"))?;
+        ensure!(status["bricks"][0]["notices"].to_string().contains("lost+found: 1"), "{status:#}");
+        copies.wait_whole(3)?;
+        let status = outage(&mut copies, &disk, "true", || lose(LOSSES))?;
+        let damage = status["bricks"][0]["damage"].to_string();
+        let lines = ["files that are missing", "lost directories", "moved to /lost+found"];
+        ensure!(status["healthy"] == false && lines.iter().all(|it| damage.contains(it)), "{status:#}");
+        Ok(())
     });
 }
 

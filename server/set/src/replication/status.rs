@@ -3,7 +3,7 @@
 use super::{Replica, disks, set_aside};
 use crate::SetEngine;
 use crate::admission::space::reserve_percent;
-use crate::transactions::scan_record;
+use crate::transactions::{power_loss, scan_record};
 use brickfs_common::health::{BrickStatus, Cause, Fault, Readiness};
 use brickfs_common::ids::Gfid;
 use brickfs_common::membership::set::Standing;
@@ -33,6 +33,10 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
         ..named
     };
     set_aside::describe(engine, &mut status);
+    let rescued = power_loss::nameless(engine).rescued;
+    if rescued > 0 {
+        status.notices.push(format!("objects that lost their names and were moved to /lost+found: {rescued}"));
+    }
     let failures = &engine.replication.failures;
     // Another replica serves the files of one that has left its set.
     let read_error = failures.read.0.get().filter(|_| !(engine.has_failed() && engine.has_successor()));

@@ -36,6 +36,31 @@ pub(super) struct Recovery {
     awaits_scan: bool,
     /// Places of objects whose dentry sets may have forgotten them in a power loss.
     strays: BTreeSet<Place>,
+    nameless: Nameless,
+}
+
+/// The objects without a name that the recovery has met since the brick was opened.
+#[derive(Clone, Copy, Default)]
+pub struct Nameless {
+    /// Those that it has moved to `lost+found`.
+    pub rescued: u64,
+    /// Those without data, which it has removed.
+    pub removed: u64,
+}
+
+/// See `Nameless`.
+pub fn nameless(set: &SetEngine) -> Nameless {
+    set.transactions.recovery.nameless
+}
+
+/// Counts an object in `Nameless::rescued`.
+pub fn note_rescued(set: &mut SetEngine) {
+    set.transactions.recovery.nameless.rescued += 1;
+}
+
+/// Counts an object in `Nameless::removed`.
+pub fn note_removed(set: &mut SetEngine) {
+    set.transactions.recovery.nameless.removed += 1;
 }
 
 impl Recovery {

@@ -8,8 +8,9 @@ use anyhow::ensure;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_set::SetEngine;
+use brickfs_set::transactions::power_loss::{self, Nameless};
 use brickfs_store::checksums::frozen::RowListing;
-use brickfs_store::name_check::Stage;
+use brickfs_store::name_check::{Due, Stage};
 use brickfs_store::posix::handle_path;
 use brickfs_store::walker::{Area, Found, Walker};
 use brickfs_volume::recovery::nameless::lost_file;
@@ -41,7 +42,8 @@ impl Losses {
 }
 
 /// Walks the brick once its ledger is complete, and reports new losses as damage.
-pub(super) fn check(site: &Site, id: u64, is_replica: bool) -> anyhow::Result<()> {
+pub(super) fn check(site: &Site, due: &Due, is_replica: bool) -> anyhow::Result<()> {
+    let id = due.id;
     let (path, checksums) = site.with(|engine| (engine.disk().path().to_owned(), engine.disk().checksums().clone()))?;
     if checksums.status().is_rebuilding {
         return Ok(());
@@ -83,6 +85,7 @@ pub(super) fn check(site: &Site, id: u64, is_replica: bool) -> anyhow::Result<()
         job.set_progress(walker.progress());
         ensure!(block_on(job.pace(site)), "the volume was stopped");
     }
+    site.with(|engine| report_repair(engine, due))?;
     if losses.count > 0 && losses.digest != site.check.read()?.losses {
         losses.lines.insert(0, format!("its file system has lost {} objects, which the log lists", losses.count));
         site.with(|engine| losses.lines.drain(..).for_each(|line| engine.store().report_damage(line)))?;
@@ -91,6 +94,25 @@ pub(super) fn check(site: &Site, id: u64, is_replica: bool) -> anyhow::Result<()
     job.forget_position();
     job.finish();
     Ok(site.check.advance(id, Some(Stage::Images(u64::MAX)))?)
+}
+
+/// Reports the losses whose traces the recovery from a power loss has removed. An ordinary power loss leaves such traces too,
+/// so they count only after a repair of the only in-sync brick.
+fn report_repair(engine: &mut SetEngine, due: &Due) {
+    if due.lost_journal {
+        let line =
+            "the journal of its file system was discarded: changes that were synced before the outage may be lost";
+        engine.store().report_damage(line.to_owned());
+    }
+    let Nameless { rescued, removed } = power_loss::nameless(engine);
+    let counts = [
+        ("files that are missing, or were deleted just before the outage", engine.disk().checksums().vanished_files()),
+        ("lost directories, symbolic links and empty files", removed),
+        ("objects that were moved to /lost+found", rescued),
+    ];
+    for (what, count) in counts.into_iter().filter(|(_, count)| due.was_alone && *count > 0) {
+        engine.store().report_damage(format!("its file system was repaired; {what}: {count}"));
+    }
 }
 
 fn describe_loss(engine: &mut SetEngine, Found { gfid, area }: Found, is_replica: bool) -> Option<String> {

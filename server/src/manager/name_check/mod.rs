@@ -177,8 +177,8 @@ impl Site {
                 _ if is_paused => Ok(()),
                 Stage::Live if set.members.len() > 1 => replicas::check(self, asker, &set, &mut handovers),
                 _ if !self.with(has_recovered).unwrap_or(false) => Ok(()),
-                Stage::Live => alone::check(self, due.id, false),
-                Stage::Nameless => alone::check(self, due.id, true),
+                Stage::Live => alone::check(self, &due, false),
+                Stage::Nameless => alone::check(self, &due, true),
                 Stage::Images(below) if set.is_whole() => self.check_images(due.id, below),
                 Stage::Images(_) => Ok(()),
             };

@@ -84,6 +84,8 @@ pub struct Backlog {
     hashing: Option<Hashing>,
     /// A pass has ended since the work was last done, had to wait or failed.
     has_hashed: bool,
+    /// See `Checksums::vanished_files`.
+    vanished: u64,
 }
 
 impl Backlog {
@@ -132,6 +134,11 @@ pub fn knows_all_doubts(ledger: &Ledger) -> bool {
 }
 
 impl Checksums {
+    /// Counts the rows that were dropped because their files were gone. A deletion just before a crash leaves such a row too.
+    pub fn vanished_files(&self) -> u64 {
+        self.with(|ledger| ledger.backlog.vanished).unwrap_or(0)
+    }
+
     /// Whether `work` has something to do.
     pub fn has_work(&self) -> bool {
         self.with(|ledger| next_task(ledger).is_some() || ledger.backlog.has_hashed) == Some(true)
@@ -314,7 +321,10 @@ fn settle(ledger: &mut Ledger, gfid: &Gfid, file: Option<&File>) -> Result<bool,
         return Ok(true);
     }
     match objects::stat(&ledger.dir.dot, gfid) {
-        Ok(None) => ledger.remove(gfid).map(|()| ledger.sums.remove(gfid)).map(|()| true),
+        Ok(None) => {
+            ledger.backlog.vanished += u64::from(ledger.rows.get(gfid)?.is_some());
+            ledger.remove(gfid).map(|()| ledger.sums.remove(gfid)).map(|()| true)
+        }
         Ok(Some(stat)) if ledger.rows.get(gfid)?.is_none() => Ok(stat.st_size == 0),
         Ok(Some(stat)) => Ok(ledger.known_size(gfid, || stat.st_size as u64)?.is_some()),
         Err(_) => Ok(false),

@@ -28,6 +28,7 @@ use super::turns::{FileTurns, SharedRuns};
 use super::{PosixStore, errno, open_dir};
 use crate::BrickStore as _;
 use crate::checksums::Checksums;
+use crate::commit_stamp::CommitStamp;
 use crate::files::{Flush, SYNC_OBJECTS_MAX};
 use crate::format::DOT_DIR;
 use crate::fs::{self, File};
@@ -79,6 +80,8 @@ struct SyncCalls {
     log_turn: Mutex<()>,
     file_turns: FileTurns,
     checksums: OnceLock<Checksums>,
+    /// Locked after `log_turn`.
+    stamp: OnceLock<Mutex<CommitStamp>>,
 }
 
 impl SyncCalls {
@@ -132,6 +135,7 @@ impl SyncCalls {
     /// asked before and after a rotation.
     fn commit(&self, number: u64, log: &[Arc<File>; 2]) -> Result<(), Errno> {
         let commit = || if self.is_btrfs { commit_btrfs(log) } else { self.commit_journal(log).map_err(errno) };
+        let commit = || self.stamp.get().map_or_else(commit, |stamp| lock(stamp).around(&log[1], commit));
         self.commits.join(number, || _ = self.on_log(|| self.with_checksum_log(commit)));
         self.error.record(Ok(()))
     }
@@ -180,6 +184,7 @@ impl Syncing {
             log_turn: Mutex::new(()),
             file_turns: FileTurns::default(),
             checksums: OnceLock::new(),
+            stamp: OnceLock::new(),
         };
         let covers_files =
             || std::fs::read("/proc/self/mountinfo").is_ok_and(|table| journal_covers_files(&table, device));
@@ -248,6 +253,18 @@ impl Syncing {
     /// See `DiskError::record`.
     pub(super) fn record(&self, result: Result<(), Errno>) -> Result<(), Errno> {
         self.calls.error.record(result)
+    }
+}
+
+impl PosixStore {
+    /// Stamps the journal commits from now on. Returns whether earlier ones were discarded.
+    pub fn watch_journal(&self) -> bool {
+        let dot = open_dir(&self.root, DOT_DIR.as_bytes()).ok();
+        let Some((stamp, is_behind)) = dot.and_then(|dot| CommitStamp::open(dot, &self.log.segments())) else {
+            return false;
+        };
+        self.syncing.calls.stamp.get_or_init(|| Mutex::new(stamp));
+        is_behind && self.mount.lost_power()
     }
 }
 

@@ -61,7 +61,9 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         power_loss::note_stray(engine, to);
         let mut steps = vec![step];
         steps.extend(touched);
-        state.commit(set, None, now, steps, Default::default())?
+        let effect = state.commit(set, None, now, steps, Default::default())?;
+        state.set(set).into_iter().for_each(power_loss::note_rescued);
+        effect
     };
     directories::send_touches(volume, set, &effect).await;
     Ok(Some(()))

@@ -15,7 +15,7 @@ use brickfs_replication::heal::agreement::is_nothing;
 use brickfs_replication::key::Key;
 use brickfs_set::replication::conflicts;
 use brickfs_set::replication::ordered_query::{self, Answers, LINKS};
-use brickfs_set::transactions::outcome;
+use brickfs_set::transactions::{outcome, power_loss};
 use brickfs_set::{SetEngine, Stop};
 use brickfs_store::format::DOT_DIR;
 use brickfs_store::fs;
@@ -58,6 +58,7 @@ pub(super) async fn check_file(volume: &Volume, set: SetId, gfid: Gfid) -> Resul
     let unlink = Step::Unlink { gfid: gfid.0, place: NOWHERE, rest };
     tracing::info!(%set, %gfid, "removing a file that a power loss left without a name");
     state.commit(set, None, context.now, vec![unlink], Default::default())?;
+    power_loss::note_removed(state.set(set)?);
     // The file stays if a parked link has lost its record. That must not cause another pass.
     Ok(Some(usize::from(state.set(set)?.store().meta(&gfid).is_err())))
 }

@@ -272,6 +272,7 @@ async fn mend_dir(volume: &Volume, set: SetId, dir: Gfid, pass: &mut Check) -> R
             }
             // A copy that was cut short while it was made. Whether names in it are still claimed the homes know.
             engine.repair(Repair::DanglingHandle(&dir))?;
+            power_loss::note_removed(engine);
             return Ok(Verdict::Complete(1));
         }
         if dir == Gfid::ROOT { state.map.root_home } else { engine.store().meta(&dir)?.home }
