@@ -7,6 +7,7 @@ use crate::format::DOT_DIR;
 use crate::fs::{self, File};
 use brickfs_common::ids::BrickId;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -65,8 +66,8 @@ pub struct Opening {
 pub struct Record {
     /// The mount and the `.brickfs` directory with which the brick was last opened.
     opened_as: String,
-    /// See `digest_lost_and_found`.
-    lost_and_found: u64,
+    /// See `list_lost_and_found`.
+    lost_and_found: BTreeSet<u64>,
     /// The pending check.
     pub due: Option<Due>,
     /// Without replicas: a digest of the losses that the last check has found. The same ones are not reported again.
@@ -128,14 +129,14 @@ impl NameCheck {
         let dot = File::open(brick.join(DOT_DIR))?;
         let (stat, birth) = (fs::fstat(&dot)?, fs::size_and_birth(&dot)?.1.unwrap_or(0));
         let opened_as = format!("{} {} {birth}", fs::this_mount(&dot)?.trim(), stat.st_ino);
-        let found = digest_lost_and_found(brick, stat.st_dev).unwrap_or(0);
+        let found = list_lost_and_found(brick, stat.st_dev).unwrap_or_default();
         self.change(|record| {
             if opening.is_new {
                 *record = Record::default();
             } else if record.opened_as != opened_as {
                 let due = record.due.get_or_insert_default();
                 (due.id, due.stage) = (fs::random(&dot) as u64, Stage::Live);
-                let has_found = found != 0 && found != record.lost_and_found && !record.opened_as.is_empty();
+                let has_found = !found.is_subset(&record.lost_and_found) && !record.opened_as.is_empty();
                 if has_found || opening.lost_journal {
                     let sign = if has_found { "filled lost+found" } else { "discarded the journal" };
                     due.evidence = Some(format!("a repair of its file system has {sign}"));
@@ -151,12 +152,12 @@ impl NameCheck {
     }
 }
 
-/// Sums the first inode numbers in the `lost+found` of a brick's file system. Repairs need not update its times.
-fn digest_lost_and_found(brick: &Path, device: u64) -> Option<u64> {
+/// The first inode numbers in the `lost+found` of a brick's file system. Repairs need not update its times.
+fn list_lost_and_found(brick: &Path, device: u64) -> Option<BTreeSet<u64>> {
     const ENTRIES_MAX: usize = 1_024;
     let top = brick.ancestors().take_while(|dir| fs::stat(*dir).is_ok_and(|it| it.st_dev == device)).last()?;
     let entries = fs::entries(File::open(top.join("lost+found")).ok()?).ok()?;
-    Some(entries.take(ENTRIES_MAX).flatten().map(|entry| entry.inode).fold(0, u64::wrapping_add))
+    Some(entries.take(ENTRIES_MAX).flatten().map(|entry| entry.inode).collect())
 }
 
 #[cfg(test)]

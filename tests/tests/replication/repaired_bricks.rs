@@ -223,11 +223,13 @@ fn the_recovery_from_a_power_loss_reports_what_a_repair_has_lost() {
         let status = outage(&mut copies, &disk, "true", || lose("rm bare-file"))?;
         ensure!(status["bricks"][0]["notices"].to_string().contains("lost+found: 1"), "{status:#}");
         copies.wait_whole(3)?;
-        let status = outage(&mut copies, &disk, "true", || lose(LOSSES))?;
+        let status = outage(&mut copies, &disk, "true", || lose(LOSSES).and(lose("touch ../lost+found/132")))?;
         let damage = status["bricks"][0]["damage"].to_string();
         let lines = ["files that are missing", "lost directories", "moved to /lost+found"];
         ensure!(status["healthy"] == false && lines.iter().all(|it| damage.contains(it)), "{status:#}");
-        Ok(())
+        // Tidying up is no further repair.
+        outage(&mut copies, &disk, "rm bare/3; sync bare", || lose("rm ../lost+found/132"))?;
+        copies.wait_whole(3)
     });
 }
 
