@@ -61,20 +61,23 @@ pub fn is_equal_replica(engine: &SetEngine) -> bool {
     is_in_sync && !engine.has_failed() && !replica.is_to_be_made_good()
 }
 
-/// The same for any brick. A single one has everything unless it has failed.
+/// Whether any brick has all the data of its set. A single one has everything unless it has failed.
 pub fn has_all_data(engine: &SetEngine) -> bool {
-    if engine.replica().is_some() { is_good_copy(engine) } else { !engine.has_failed() }
-}
-
-/// Whether a replica is in sync and healed, and another one is the primary.
-pub fn is_equal_backup(engine: &SetEngine) -> bool {
-    is_equal_replica(engine) && engine.replica().is_some_and(|replica| !replica.is_primary())
+    match engine.replica() {
+        Some(replica) if replica.is_primary() => is_good_copy(engine),
+        // A former primary stays in doubt, although its successor finishes the recovery scan.
+        Some(_) => is_equal_replica(engine),
+        None => !engine.has_failed(),
+    }
 }
 
 /// Whether a replica can give up the primary role or take it, without losing a pending scan or returning the role at once.
 pub fn can_change_role(engine: &SetEngine) -> bool {
-    let is_suitable = |it: &Replica| it.is_primary() || !it.is_stopping && super::unreadable::faults(engine).is_empty();
-    is_equal_replica(engine) && !engine.store.is_unseen() && engine.replica().is_some_and(is_suitable)
+    let is_suitable = |replica: &Replica| match replica.is_primary() {
+        true => !engine.store.is_unseen(),
+        false => !replica.is_stopping && super::unreadable::faults(engine).is_empty(),
+    };
+    is_equal_replica(engine) && engine.replica().is_some_and(is_suitable)
 }
 
 /// Whether a replica needs no heal of its live data. An incoming brick gets there before it joins its set.

@@ -28,7 +28,7 @@ use brickfs_common::jobs::JobStatus;
 use brickfs_common::versions::CLUSTER_VERSION_0_5;
 use brickfs_jobs::{Job, JobKind};
 use brickfs_set::SetEngine;
-use brickfs_set::replication::status::{has_all_data, is_equal_backup, needs_scan};
+use brickfs_set::replication::status::{has_all_data, needs_scan};
 use brickfs_store::name_check::{NameCheck, Stage};
 use brickfs_volume::images::ImageAt;
 use futures::executor::block_on;
@@ -118,8 +118,7 @@ fn with_engine<T>(host: &Host, volume: VolumeId, set: SetId, work: impl FnOnce(&
 
 /// Whether a brick has recovered from any power loss, whose leftovers would look like losses.
 fn has_recovered(engine: &mut SetEngine) -> bool {
-    // A former primary stays in doubt although its successor finishes the scan.
-    is_equal_backup(engine) || has_all_data(engine) && !needs_scan(engine)
+    has_all_data(engine) && !needs_scan(engine)
 }
 
 /// One brick. It holds the node weakly, so that it never delays a shutdown.
