@@ -265,4 +265,23 @@ mod tests {
         let db = ClusterDb::open(&path).unwrap();
         assert_eq!(db.tree("t").unwrap().get("large").unwrap().unwrap(), large);
     }
+
+    #[test]
+    fn with_an_external_journal_a_sync_depends_on_that_of_the_idle_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("cluster.sled");
+        let mut disk = Disk {
+            db: sled_db::open(&path).unwrap(),
+            file: File::open(path.join("db")).unwrap(),
+            idle_file: Some(File::open(path.join("conf")).unwrap()),
+            value_dir: path.join("blobs"),
+            state_dir: dir.path().to_owned(),
+            times: Arc::default(),
+            synced: BTreeSet::new(),
+        };
+        disk.sync().unwrap();
+        // This file refuses fdatasync.
+        disk.idle_file = Some(File::open("/dev/null").unwrap());
+        assert_eq!(disk.sync().unwrap_err().kind(), io::ErrorKind::InvalidInput);
+    }
 }
