@@ -9,12 +9,46 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_replication::key::Key;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Whether damaged metadata can cause this error. Only `BrickStore::check_disk` tells that from a failed disk.
 pub fn is_damage(error: Errno) -> bool {
     // A directory without a record gives ENODATA, and a stub in a directory's place gives ENOTDIR.
     matches!(error.0, libc::EIO | libc::EUCLEAN | libc::EBADMSG | libc::ENODATA | libc::ENOTDIR)
+}
+
+/// What a brick may lack because it, or the source of its heal, could not list a directory in `.brickfs`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Gap {
+    /// Files in `orphans`.
+    Orphans,
+    /// Claims.
+    Claims,
+    /// Records in `pending` or `commits`.
+    Transactions,
+    /// Parts of striped files in a bucket of handles.
+    Parts,
+}
+
+impl Gap {
+    /// All kinds.
+    pub const ALL: [Gap; 4] = [Gap::Orphans, Gap::Claims, Gap::Transactions, Gap::Parts];
+
+    /// Its name on the brick and in the status.
+    pub fn name(self) -> &'static str {
+        match self {
+            Gap::Orphans => "orphans",
+            Gap::Claims => "claims",
+            Gap::Transactions => "transactions",
+            Gap::Parts => "stripe-parts",
+        }
+    }
+
+    /// The key whose heal tells a replica of it. No object has that gfid.
+    pub fn key(self) -> Key {
+        Key::Object { gfid: Gfid((0x6761_7000 + self as u128).to_be_bytes()) }
+    }
 }
 
 /// What has happened since the last `UnreadableStore::take_news`.
@@ -40,8 +74,14 @@ pub trait UnreadableStore {
     fn read_around_damage(&mut self, key: &Key, max_bytes: usize, unsent: &[Gfid]) -> Result<(Key, Bytes), Errno>;
     /// Flags a directory that cannot be listed in full as a stand-in.
     fn mark_incomplete(&mut self, dir: &Gfid) -> Result<(), Errno>;
-    /// Lets heals reach these objects by their names. Returns whether a walk may now skip damaged buckets.
-    fn set_detours(&mut self, detours: Arc<Detours>) -> bool;
+    /// Lets heals reach these objects by their names.
+    fn set_detours(&mut self, detours: Arc<Detours>);
+    /// Records a gap on the brick.
+    fn note_gap(&mut self, gap: Gap) -> Result<(), Errno>;
+    /// The recorded gaps.
+    fn gaps(&self) -> Vec<Gap>;
+    /// Whether this process has had to load its transactions without some records.
+    fn hides_transactions(&self) -> bool;
     /// Sets the map by which the home of an unreadable directory is guessed.
     fn set_map(&mut self, map: &Arc<VolumeMap>);
     /// Records damage that only a repair of the file system removes.

@@ -7,6 +7,7 @@ mod late_parts;
 mod power_losses;
 mod resizing;
 mod restarts;
+mod unlistable;
 mod unreadable;
 
 use super::manager::BLOCK_BYTES;

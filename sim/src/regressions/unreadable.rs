@@ -4,16 +4,16 @@ use super::heal_costs::reset_brick;
 use super::*;
 use crate::disk::{Failure, brick_path};
 use brickfs_common::attr::SetAttr;
-use brickfs_records::meta::META_XATTR;
+use brickfs_records::meta::{IS_STAND_IN, META_XATTR, Meta};
 use brickfs_set::replication::unreadable;
 use brickfs_store::fs;
 use brickfs_store::posix::handle_path;
 
 const SET: SetId = SetId(0);
-const FILES: [&str; 5] = ["a", "b", "c", "e", "f"];
+pub(super) const FILES: [&str; 5] = ["a", "b", "c", "e", "f"];
 
 /// Creates `d` with files that contain their names.
-fn fill(stage: &Stage) -> ObjectRef {
+pub(super) fn fill(stage: &Stage) -> ObjectRef {
     let dir = stage.mkdir((ROOT, "d"));
     _ = FILES.map(|name| stage.run(write(stage.create((dir, name)), 0, name.as_bytes())));
     stage.rest();
@@ -23,11 +23,11 @@ fn fill(stage: &Stage) -> ObjectRef {
     dir
 }
 
-fn bad_inode(stage: &Stage, path: &str) {
+pub(super) fn bad_inode(stage: &Stage, path: &str) {
     stage.cluster.nodes[0].disks.lock().damage_inode(SET, path);
 }
 
-fn bad_block(stage: &Stage, path: &str) {
+pub(super) fn bad_block(stage: &Stage, path: &str) {
     stage.cluster.nodes[0].disks.lock().damage_entry(SET, path);
 }
 
@@ -36,7 +36,7 @@ fn bad_record(stage: &Stage, path: &str) {
 }
 
 /// Empties the caches of node 0, and replaces the disk of node 1.
-fn refill(stage: &Stage) {
+pub(super) fn refill(stage: &Stage) {
     stage.restart(0);
     until_whole(stage);
     assert_eq!(stage.primary(0), 0);
@@ -45,13 +45,13 @@ fn refill(stage: &Stage) {
     until_whole(stage);
 }
 
-fn until_whole(stage: &Stage) {
+pub(super) fn until_whole(stage: &Stage) {
     stage.sleep(3_000);
     stage.until(|| stage.map().sets[0].is_whole());
     stage.sleep(1_500);
 }
 
-fn faults(stage: &Stage, node: usize) -> String {
+pub(super) fn faults(stage: &Stage, node: usize) -> String {
     let volume = stage.process(node).server().unwrap().volume;
     let mut state = volume.lock();
     let engine = state.brick(SET).unwrap();
@@ -67,7 +67,7 @@ fn list(directory: ObjectRef) -> Fop {
 }
 
 #[track_caller]
-fn assert_intact(stage: &Stage, dir: ObjectRef, names: &[&str]) {
+pub(super) fn assert_intact(stage: &Stage, dir: ObjectRef, names: &[&str]) {
     names.iter().for_each(|name| assert_eq!(stage.read(stage.find((dir, name)).unwrap()), name.as_bytes()));
 }
 
@@ -253,5 +253,33 @@ fn a_replica_that_has_lost_power_and_the_record_of_a_changed_directory_is_healed
         until_whole(stage);
         stage.run(list(dir));
         assert_intact(stage, dir, &FILES);
+    });
+}
+
+#[test]
+fn a_replica_that_cannot_resend_a_write_is_healed_without_a_restart() {
+    for (replicas, damage) in [(2, bad_inode as fn(&Stage, &str)), (3, bad_inode), (2, flag_as_stand_in)] {
+        play_unchecked(volume(1, replicas), |stage| {
+            let dir = fill(stage);
+            let effects = stage.lose(to_backup!(Apply { .. }));
+            // The last write before a crash is not resent.
+            for file in ["a", "b"].map(|name| stage.find((dir, name)).unwrap()) {
+                stage.start(write(file, 0, b"b")).abandon();
+            }
+            damage(stage, "d/a");
+            stage.restart(0);
+            stage.discard(effects);
+            until_whole(stage);
+            assert_intact(stage, dir, &FILES);
+        });
+    }
+}
+
+fn flag_as_stand_in(stage: &Stage, path: &str) {
+    let (path, mut record) = (brick_path(0, 0).join(path), [0; 256]);
+    stage.cluster.nodes[0].disks.as_operator(|| {
+        let length = fs::lgetxattr(&path, META_XATTR, &mut record[..]).unwrap();
+        let meta = Meta::decode(&record[..length]).unwrap();
+        fs::lsetxattr(&path, META_XATTR, &Meta { flags: IS_STAND_IN, ..meta }.encode()).unwrap();
     });
 }

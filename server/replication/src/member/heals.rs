@@ -11,6 +11,16 @@ use crate::stream::MemberStream;
 use brickfs_common::ids::{BrickId, Gfid};
 
 impl Member {
+    /// Withdraws `fail` if this member has left the in-sync list, so that it is healed. Otherwise it asks to leave again,
+    /// and returns false.
+    pub fn return_once_out(&mut self) -> bool {
+        match self.base.is_in_sync() {
+            true => self.fail(),
+            false => self.base.has_failed = false,
+        }
+        !self.base.has_failed
+    }
+
     /// Whether this backup's heal has ended. It need not be in sync yet.
     pub fn is_caught_up(&self) -> bool {
         self.backup.is_caught_up && self.stream().epoch == self.map().epoch

@@ -190,6 +190,9 @@ fn begin_term<S: Shard>(shard: &S, state: &mut S::State, set: SetId) {
     if let Err(error) = read.and_then(|()| engine.read_loss()) {
         return tracing::error!(%set, "cannot read the brick's transaction and recovery records: {error}");
     }
+    if engine.store.hides_transactions() && super::unreadable::step_out(engine) {
+        return tracing::warn!(%set, "this brick cannot read all its transaction records, so another one takes over");
+    }
     let Some(replica) = engine.replica_mut() else { return };
     replica.leads = true;
     replica.compares.differing.forget();

@@ -1,6 +1,7 @@
 //! Rebuilds unacknowledged effects for a replica that lacks them. The log has no write data, so that is read from the file.
 
 use super::payload::{decode_payload, encode_with_damage};
+use super::unreadable;
 use crate::SetEngine;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -19,7 +20,10 @@ pub(super) fn load(engine: &mut SetEngine, positions: &[Position]) -> Vec<Ordere
         // The replica that lacks it asks again, here or on the next primary.
         let payload = with_data(&mut *engine.store, &ordered.payload.joined()).inspect_err(|error| {
             tracing::error!(set = %engine.id, %position, "the data of a write cannot be read again: {error}");
-            engine.disk_failed("a read", *error);
+            match unreadable::is_local_damage(engine, *error) {
+                true => _ = unreadable::step_out(engine),
+                false => _ = engine.disk_failed("a read", *error),
+            }
         });
         Some(Ordered { payload: payload.ok()?.into(), ..ordered })
     };

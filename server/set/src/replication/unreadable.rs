@@ -4,6 +4,7 @@
 //! |---|---|
 //! | the source of a heal | It hands its role to another in-sync replica, once. Otherwise it sends stand-ins (`brickfs_store::unreadable`). |
 //! | a primary | It hands its role to a replica that may be able to serve or delete the object. |
+//! | a replica that must resend a write, or load its transactions to lead | It leaves, and is then healed like any other. |
 //! | a backup, in an effect | It leaves as a replica that differs, and its heal replaces the object. |
 //!
 //! A comparison follows once the set is whole. It replaces stand-ins and unreadable objects by any good copy.
@@ -16,7 +17,7 @@ use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::Gfid;
 use brickfs_records::effect::Step;
 use brickfs_replication::key::Key;
-use brickfs_store::unreadable::is_damage;
+use brickfs_store::unreadable::{Gap, is_damage};
 use bytes::Bytes;
 
 /// The step has not failed, but has to be asked for again.
@@ -35,10 +36,13 @@ const COMPARE_PAUSE_MS: u64 = 600_000;
 #[derive(Default)]
 pub(super) struct State {
     paths: Vec<String>,
+    gaps: Vec<Gap>,
     refresh_at_ms: u64,
     /// The epoch in which it has asked another replica to be the source of a heal.
     yielded_in: Option<u64>,
     wants_successor: bool,
+    /// See `step_out`.
+    is_stepping_out: bool,
     hand_over_at_ms: u64,
     wants_comparison: bool,
     /// A replica that was absent may bring a good copy back.
@@ -55,6 +59,15 @@ pub(super) fn is_local_damage(engine: &SetEngine, error: Errno) -> bool {
 fn hand_over(replica: &mut Replica) -> bool {
     let in_sync = replica.member.map().in_sync.clone();
     !replica.is_to_be_made_good() && replica.member.hand_over(&in_sync)
+}
+
+/// Leaves the in-sync list like a failed replica, but returns once it is out. False if no other replica can lead.
+pub(super) fn step_out(engine: &mut SetEngine) -> bool {
+    let Some(replica) = engine.replication.replica.as_mut().filter(|it| it.has_successor()) else { return false };
+    if !std::mem::replace(&mut engine.replication.unreadable.is_stepping_out, true) {
+        replica.member.fail();
+    }
+    true
 }
 
 /// Succeeds if the primary is to continue a heal without what gave this error.
@@ -74,8 +87,13 @@ pub(super) fn may_skip(engine: &mut SetEngine, heal: Heal, error: Errno) -> Resu
 
 /// The state that the primary sends for a key.
 pub(super) fn read_key(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<(Key, Bytes), Errno> {
+    // The damage may also be where the store looks for orphans, claims and transaction records.
+    let is_unreadable = |engine: &mut SetEngine| {
+        engine.store.is_unreadable(key)
+            || matches!(key, Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } if engine.store.lacks_object(gfid))
+    };
     let error = match engine.store.read_for_heal(key, HEAL_BYTES_MAX) {
-        Err(error) if engine.store.has_cluster_9() && engine.store.is_unreadable(key) => error,
+        Err(error) if engine.store.has_cluster_9() && is_unreadable(engine) => error,
         read => return read,
     };
     if !engine.store.is_foreign(key) {
@@ -90,6 +108,10 @@ pub(super) fn read_key(engine: &mut SetEngine, heal: Heal, key: &Key) -> Result<
 /// Lets a heal continue without the names that the primary cannot list. The replica gets the directory as a stand-in.
 pub(super) fn skip_names(engine: &mut SetEngine, heal: Heal, dir: Gfid, error: Errno) -> Result<(), Errno> {
     may_skip(engine, heal, error)?;
+    if engine.store.claimed_names(&dir).is_err_and(is_damage) {
+        engine.store.note_gap(Gap::Claims)?;
+        pass_on_gaps(engine, heal);
+    }
     let key = Key::Object { gfid: dir };
     // This restores a damaged record, which may be all that hides the names.
     read_key(engine, heal, &key)?;
@@ -104,6 +126,12 @@ pub(super) fn skip_names(engine: &mut SetEngine, heal: Heal, dir: Gfid, error: E
         engine.store.mark_incomplete(&dir)?;
     }
     Ok(())
+}
+
+/// Makes a heal tell the replica what its source may lack.
+pub(super) fn pass_on_gaps(engine: &mut SetEngine, heal: Heal) {
+    let keys = Vec::from_iter(engine.store.gaps().into_iter().map(Gap::key));
+    heal::stream_of(engine, heal).into_iter().for_each(|stream| stream.plan.add(&keys));
 }
 
 /// The error that a backup answers. If it cannot read what the effect changes, it lacks an object but has not failed.
@@ -127,8 +155,12 @@ pub(super) fn tick(engine: &mut SetEngine) {
     let (has_failed, store, state) = (engine.has_failed(), &mut engine.store, &mut engine.replication.unreadable);
     let Some(replica) = engine.replication.replica.as_mut().filter(|_| !has_failed) else { return };
     let (news, now_ms, map) = (store.take_news(), replica.now_ms(), replica.member.map().clone());
+    if state.is_stepping_out && replica.member.return_once_out() {
+        (state.is_stepping_out, state.wants_comparison) = (false, true);
+    }
     if now_ms >= state.refresh_at_ms || (news.may_differ && state.paths.is_empty()) {
         state.refresh_at_ms = now_ms + REFRESH_MS;
+        state.gaps = store.gaps();
         if let Ok(paths) = store.unreadable_paths(SHOWN_MAX + 1) {
             state.paths = paths;
         }
@@ -154,6 +186,13 @@ pub fn faults(engine: &SetEngine) -> Vec<Fault> {
         let shown = paths[..paths.len().min(SHOWN_MAX)].join(", ");
         let more = if paths.len() > SHOWN_MAX { " and more" } else { "" };
         faults.push(Fault::new(Cause::UnreadableFiles, format!("it has no readable copy of {shown}{more}")));
+    }
+    let gaps = Vec::from_iter(engine.replication.unreadable.gaps.iter().map(|gap| gap.name())).join(", ");
+    if !gaps.is_empty() {
+        let message = format!(
+            "it may lack some {gaps}, which a heal could not list: check the volume, then delete .brickfs/incomplete on this brick"
+        );
+        faults.push(Fault::new(Cause::UnreadableFiles, message));
     }
     if engine.store.needs_fsck() {
         let message =

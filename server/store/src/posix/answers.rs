@@ -2,13 +2,12 @@
 
 use super::apply::{self, DEFAULT_ACL};
 use super::attributes::compute_attr;
-use super::copies::unreadable::{register, target};
+use super::copies::unreadable::{gaps, register, target};
 use super::copies::{self, handover};
 use super::dirs::{limbo_gfid, read_meta_of_dir};
 use super::freeing::unlink_last;
-use super::{
-    PosixStore, ReadError, dir_handle_path, errno, handle_path, own_names, proc_path, read_meta, records, redo, tracked,
-};
+use super::tx_records::TxRecords;
+use super::{PosixStore, ReadError, dir_handle_path, errno, handle_path, proc_path, read_meta, records, redo, tracked};
 use crate::aside::Room;
 use crate::files::FileStore as _;
 use crate::fs::{self, Stat};
@@ -341,17 +340,11 @@ impl BrickStore for PosixStore {
     }
 
     fn pending_parts(&mut self) -> Result<Vec<PendingPart>, Errno> {
-        let mut damage = Vec::new();
-        let records = self.tx_records.pending_parts(&mut damage);
-        damage.into_iter().for_each(|line| self.report_damage(line));
-        records
+        gaps::load_records(self, TxRecords::pending_parts)
     }
 
     fn commits(&mut self) -> Result<Vec<(TxId, Commitment, bool)>, Errno> {
-        let mut damage = Vec::new();
-        let records = self.tx_records.commits(&mut damage);
-        damage.into_iter().for_each(|line| self.report_damage(line));
-        records
+        gaps::load_records(self, TxRecords::commits)
     }
 
     fn claim_parents(&self) -> Result<Vec<Gfid>, Errno> {
@@ -359,8 +352,7 @@ impl BrickStore for PosixStore {
     }
 
     fn orphans(&self) -> Result<Vec<Gfid>, Errno> {
-        let names = own_names(&self.orphans)?;
-        Ok(names.iter().filter_map(|name| std::str::from_utf8(name).ok()?.parse().ok()).collect())
+        gaps::list(self, &self.orphans).map(|(orphans, _)| orphans)
     }
 
     fn is_orphan(&self, gfid: &Gfid) -> bool {

@@ -337,8 +337,7 @@ impl PosixStore {
         self.heal_limbo()?;
         self.heal_moved()?;
         self.clear_tmp()?;
-        self.orphaned = self.orphans()?.into_iter().collect();
-        Ok(())
+        copies::unreadable::gaps::load_orphans(self)
     }
 
     /// Makes log rotations and cache misses frequent, and the caches independent of other tests in the process.

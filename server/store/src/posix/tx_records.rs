@@ -10,6 +10,8 @@ use super::{DOT_DIR, errno, open_beneath, open_dir, own_names};
 use crate::PendingPart;
 use crate::fs::{self, File};
 use crate::log::RECORD_MAX_BYTES;
+use crate::unreadable::is_damage;
+use crate::walker::readable_names;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_records::effect::{Commitment, Item};
@@ -107,7 +109,7 @@ impl TxRecords {
     }
 
     /// All prepared parts, oldest first.
-    pub fn pending_parts(&self, damage: &mut Vec<String>) -> Result<Vec<PendingPart>, Errno> {
+    pub fn pending_parts(&self, skips_unreadable: bool, damage: &mut Vec<String>) -> Result<Vec<PendingPart>, Errno> {
         let read = |name: &[u8], text: &[u8]| {
             let (stem, is_finished) = without_suffix(name, FINISHED);
             let (tx, part) = std::str::from_utf8(stem).ok()?.split_once('-')?;
@@ -115,18 +117,22 @@ impl TxRecords {
             let (tx, part) = (tx.parse().ok()?, part.parse().ok()?);
             Some(PendingPart { tx, part, coordinator, items, is_finished, since })
         };
-        let mut parts = read_all(&self.reopen("pending")?, "pending", read, damage)?;
+        let mut parts = read_all(&self.reopen("pending")?, "pending", read, skips_unreadable, damage)?;
         parts.sort_by_key(|part| (part.since, part.tx, part.part));
         Ok(parts)
     }
 
     /// All commit records, each with whether it is flushed on all participants.
-    pub fn commits(&self, damage: &mut Vec<String>) -> Result<Vec<(TxId, Commitment, bool)>, Errno> {
+    pub fn commits(
+        &self,
+        skips_unreadable: bool,
+        damage: &mut Vec<String>,
+    ) -> Result<Vec<(TxId, Commitment, bool)>, Errno> {
         let read = |name: &[u8], text: &[u8]| {
             let (stem, is_flushed) = without_suffix(name, FLUSHED);
             Some((std::str::from_utf8(stem).ok()?.parse().ok()?, read_commit(text)?, is_flushed))
         };
-        read_all(&self.reopen("commits")?, "commit", read, damage)
+        read_all(&self.reopen("commits")?, "commit", read, skips_unreadable, damage)
     }
 
     /// All records of a transaction, whose ID is given as a gfid.
@@ -226,13 +232,16 @@ fn read_all<T>(
     dir: &File,
     what: &str,
     read: impl Fn(&[u8], &[u8]) -> Option<T>,
+    skips_unreadable: bool,
     damage: &mut Vec<String>,
 ) -> Result<Vec<T>, Errno> {
     let mut records = Vec::new();
-    for name in own_names(dir)? {
+    let names = if skips_unreadable { readable_names(dir, ".") } else { own_names(dir) };
+    for name in names? {
         let record = match read_record(dir, &name) {
             Ok(text) => text.and_then(|text| read(&name, &text)),
             Err(Errno::EINVAL) => None,
+            Err(error) if skips_unreadable && is_damage(error) => None,
             Err(error) => return Err(error),
         };
         match record {

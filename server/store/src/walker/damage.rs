@@ -66,6 +66,11 @@ pub(super) fn list_readable(at: &File, path: &str) -> Result<Entries, Errno> {
     Ok(Box::new(entries.fuse()))
 }
 
+/// The names of such a listing.
+pub(crate) fn readable_names(at: &File, path: &str) -> Result<Vec<Vec<u8>>, Errno> {
+    list_readable(at, path)?.map(|entry| entry.map(|it| it.name).map_err(errno)).collect()
+}
+
 /// The end of the damage at an offset. Each file system has its own scale of offsets, so this doubles and then bisects.
 fn next_readable(mut bad: i64, mut is_readable: impl FnMut(i64) -> bool) -> Option<i64> {
     let mut good = (0..63).map(|bits| bad.saturating_add(1 << bits)).find(|at| *at > bad && is_readable(*at))?;

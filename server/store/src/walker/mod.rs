@@ -17,9 +17,10 @@ use super::fs::{self, File};
 use super::posix::parts::part_path;
 use super::posix::{errno, handle_path};
 use crate::limit::Limit;
-use crate::unreadable::is_damage;
+use crate::unreadable::{Gap, is_damage};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+pub(crate) use damage::readable_names;
 pub use damage::{Detour, Detours, check_dir_handles, find_detours};
 pub use names::{Names, SortedNames, find_dir};
 pub use replacing::replace_handle;
@@ -55,11 +56,11 @@ impl Area {
 }
 
 /// The areas that are not divided into buckets, with their directories.
-const FLAT: [(Area, &str); 4] = [
-    (Area::Orphans, "orphans"),
-    (Area::Claims, "claims"),
-    (Area::Transactions, "pending"),
-    (Area::Transactions, "commits"),
+const FLAT: [(Area, &str, Gap); 4] = [
+    (Area::Orphans, "orphans", Gap::Orphans),
+    (Area::Claims, "claims", Gap::Claims),
+    (Area::Transactions, "pending", Gap::Transactions),
+    (Area::Transactions, "commits", Gap::Transactions),
 ];
 
 /// An object, with the first of the wanted areas that has it.
@@ -82,6 +83,7 @@ pub struct Walker {
     outer: Option<VecDeque<u8>>,
     buckets: VecDeque<[u8; 2]>,
     detours: Option<Arc<Detours>>,
+    gaps: BTreeSet<Gap>,
 }
 
 impl Walker {
@@ -92,12 +94,18 @@ impl Walker {
     /// list all wanted areas other than `Area::HANDLES`.
     pub fn new(brick: &Path, areas: &'static [Area], from: Gfid) -> Walker {
         let (dot, handles, buckets) = (brick.join(DOT_DIR), VecDeque::new(), VecDeque::new());
-        Walker { dot, areas, position: Some(from), flat: Window::new(), handles, outer: None, buckets, detours: None }
+        let (flat, gaps) = (Window::new(), BTreeSet::new());
+        Walker { dot, areas, position: Some(from), flat, handles, outer: None, buckets, detours: None, gaps }
     }
 
-    /// From now on, a damaged directory of handles is no error, and counts as having these objects.
+    /// From now on, damaged directory blocks are skipped. Those with handles count as having these objects.
     pub fn skip_damage(&mut self, detours: Arc<Detours>) {
         self.detours = Some(detours);
+    }
+
+    /// What the damage that it has skipped since the last call may hide.
+    pub fn take_gaps(&mut self) -> BTreeSet<Gap> {
+        std::mem::take(&mut self.gaps)
     }
 
     /// Everything below this gfid has been returned. `None` at the end.
@@ -170,8 +178,16 @@ impl Walker {
 
     /// Returns whether the next object of the flat areas is known.
     fn fill_flat(&mut self, dot: &File, from: Gfid) -> Result<bool, Errno> {
-        let wanted: Vec<(Area, &str)> = FLAT.into_iter().filter(|(area, _)| self.areas.contains(area)).collect();
-        let open = || wanted.iter().map(|(_, name)| list(dot, name)).collect();
+        let wanted = Vec::from_iter(FLAT.into_iter().filter(|(area, ..)| self.areas.contains(area)));
+        let open_one = |&(_, name, gap): &(Area, &str, Gap)| {
+            let read_all = || list(dot, name)?.try_for_each(|entry| entry.map(drop).map_err(errno));
+            if self.detours.is_some() && read_all().is_err_and(is_damage) {
+                self.gaps.insert(gap);
+                return damage::list_readable(dot, name);
+            }
+            list(dot, name)
+        };
+        let open = || wanted.iter().map(open_one).collect();
         self.flat.fill(open, |index, name| {
             let gfid = gfid_in(&name).filter(|gfid| *gfid >= from)?;
             Some(Found { gfid, area: wanted[index].0 })
@@ -184,25 +200,36 @@ impl Walker {
             return Ok(true);
         }
         let detours = self.detours.as_deref();
-        let subdirs = |path: &str, prefix: &[u8]| -> Result<BTreeSet<u8>, Errno> {
-            let hidden = |error| Ok(hidden(detours, prefix, error)?.iter().map(|it| it.gfid.0[prefix.len()]).collect());
-            numbered(dot, path).or_else(hidden)
+        let subdirs = |path: &str, prefix: &[u8], gaps: &mut BTreeSet<Gap>| -> Result<BTreeSet<u8>, Errno> {
+            names_in(dot, path).map(numbered).or_else(|error| {
+                let named = hidden(detours, prefix, error)?.into_iter().map(|it| it.gfid.0[prefix.len()]);
+                gaps.insert(Gap::Parts);
+                Ok(named.chain(numbered(readable_names(dot, path)?)).collect())
+            })
         };
         let outer = match &mut self.outer {
             Some(outer) => outer,
             unlisted => {
-                unlisted.insert(subdirs("handles", &[])?.into_iter().filter(|first| *first >= from.0[0]).collect())
+                let all = subdirs("handles", &[], &mut self.gaps)?;
+                unlisted.insert(all.into_iter().filter(|first| *first >= from.0[0]).collect())
             }
         };
         for _ in 0..BUCKETS_PER_STEP.get() {
             if self.handles.len() > max {
                 break;
             } else if let Some(bucket) = self.buckets.front() {
-                let all = read_bucket(dot, *bucket).or_else(|error| hidden(detours, bucket, error))?.into_iter();
-                self.handles.extend(all.filter(|it| it.gfid >= from && self.areas.contains(&it.area)));
+                let all = read_bucket(dot, *bucket, names_in).or_else(|error| {
+                    let mut all = hidden(detours, bucket, error)?;
+                    self.gaps.insert(Gap::Parts);
+                    all.extend(read_bucket(dot, *bucket, readable_names)?);
+                    all.sort_unstable();
+                    Ok::<_, Errno>(all)
+                });
+                self.handles.extend(all?.into_iter().filter(|it| it.gfid >= from && self.areas.contains(&it.area)));
                 self.buckets.pop_front();
             } else if let Some(&first) = outer.front() {
-                let all = subdirs(&format!("handles/{first:02x}"), &[first])?.into_iter().map(|second| [first, second]);
+                let all = subdirs(&format!("handles/{first:02x}"), &[first], &mut self.gaps)?;
+                let all = all.into_iter().map(|second| [first, second]);
                 self.buckets = all.filter(|bucket| bucket[..] >= from.0[..2]).collect();
                 outer.pop_front();
             }
@@ -234,12 +261,16 @@ fn names_in(dot: &File, path: &str) -> Result<Vec<Vec<u8>>, Errno> {
 }
 
 /// The subdirectories that are named after a byte, in ascending order.
-fn numbered(dot: &File, path: &str) -> Result<BTreeSet<u8>, Errno> {
+fn numbered(names: Vec<Vec<u8>>) -> BTreeSet<u8> {
     let number = |name: &Vec<u8>| u8::from_str_radix(str::from_utf8(name).ok()?, 16).ok();
-    Ok(names_in(dot, path)?.iter().filter_map(number).collect())
+    names.iter().filter_map(number).collect()
 }
 
-fn read_bucket(dot: &File, bucket: [u8; 2]) -> Result<Vec<Found>, Errno> {
+fn read_bucket(
+    dot: &File,
+    bucket: [u8; 2],
+    list: impl Fn(&File, &str) -> Result<Vec<Vec<u8>>, Errno>,
+) -> Result<Vec<Found>, Errno> {
     let parse = |name: &Vec<u8>| {
         let gfid = gfid_in(name).filter(|gfid| gfid.0[..2] == bucket)?;
         match &name[32..] {
@@ -250,7 +281,7 @@ fn read_bucket(dot: &File, bucket: [u8; 2]) -> Result<Vec<Found>, Errno> {
         }
     };
     let path = format!("handles/{:02x}/{:02x}", bucket[0], bucket[1]);
-    let (names, replaced) = replacing::watch(bucket, || names_in(dot, &path));
+    let (names, replaced) = replacing::watch(bucket, || list(dot, &path));
     let mut found: Vec<Found> = names?.iter().filter_map(parse).collect();
     let is_here = |gfid: &Gfid| fs::statat(dot, format!("{path}/{}.d", gfid.hex()), AtFlags::SYMLINK_NOFOLLOW).is_ok();
     found.extend(replaced.into_iter().filter(is_here).map(|gfid| Found { gfid, area: Area::Dirs }));

@@ -9,6 +9,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_replication::full_heal::{Cursor, Page, PageRequest, Side};
 use brickfs_replication::message::Stream;
+use brickfs_store::unreadable::Gap;
 use brickfs_store::walker::{Area, Found, Names, SortedNames, Walker, check_dir_handles, find_detours};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -48,6 +49,15 @@ impl<S: Shard> Site<'_, S> {
         work(self.origin.engine(&mut *self.shard.lock()).ok_or(Errno::ESTALE)?)
     }
 
+    /// Whether the primary can look for the claims in a directory. If not, that is a gap, and the directory stays usable.
+    fn reaches_claims(&self, dir: &Gfid) -> Result<bool, Errno> {
+        self.with(|engine| {
+            let Err(error) = engine.store.has_claims(dir) else { return Ok(true) };
+            unreadable::may_skip(engine, self.heal, error)?;
+            engine.store.note_gap(Gap::Claims).map(|()| false)
+        })
+    }
+
     /// Succeeds if the listing may leave out the names that gave this error. On the replica they stay unreadable.
     fn skip_names(&self, dir: Gfid, error: Errno) -> Result<(), Errno> {
         self.with(|engine| match self.side {
@@ -79,9 +89,11 @@ impl Lister {
         site.with(|engine| unreadable::may_skip(engine, site.heal, error))?;
         let goes_on = || site.with(|engine| heal::stream_of(engine, site.heal).map(drop).ok_or(unreadable::LATER));
         let detours = Arc::new(find_detours(&self.brick, goes_on)?);
-        if site.with(|engine| Ok(engine.store.set_detours(detours.clone())))? {
-            self.walker.skip_damage(detours);
-        }
+        self.walker.skip_damage(detours.clone());
+        site.with(|engine| {
+            engine.store.set_detours(detours);
+            Ok(())
+        })?;
         self.has_detours = true;
         found.or_else(|_| self.walker.step(max))
     }
@@ -98,6 +110,9 @@ impl Lister {
                     self.expected.from = self.walker.position().map_or(Cursor::NAMES, Cursor::Object);
                 }
             }
+        }
+        for gap in self.walker.take_gaps() {
+            site.with(|engine| engine.store.note_gap(gap))?;
         }
         Ok(Page { request, found, next: self.expected.from.clone() })
     }
@@ -126,7 +141,10 @@ impl Lister {
             };
             let open = || site.with(|engine| engine.store.dir_to_list(&found.gfid));
             let dir = open().or_else(|error| site.skip_names(found.gfid, error).map(|()| open().ok().flatten()))?;
-            let names = Names::new(found.gfid, dir).with_claims(&self.brick);
+            let mut names = Names::new(found.gfid, dir);
+            if !self.has_detours || site.reaches_claims(&found.gfid)? {
+                names = names.with_claims(&self.brick);
+            }
             self.directory = Some((found.gfid, names.sorted(after)));
             return Ok(Vec::new());
         }
@@ -158,6 +176,9 @@ pub fn start(
         let page = if engine.store.is_wiped() { Err(Errno::EIO) } else { page };
         // A walk that skips damage would take a disk that has died for empty.
         let page = if lister.has_detours { engine.store.check_disk().and(page) } else { page };
+        if side == Side::Primary && lister.expected.from == Cursor::End {
+            unreadable::pass_on_gaps(engine, heal);
+        }
         let Some(replica) = engine.replica_mut() else { return };
         replica.catch_up.listers.0.remove(&stream);
         match page {

@@ -252,7 +252,7 @@ fn describe_alike(Alike { content, is_apart }: &Alike) -> Vec<(String, String)> 
             }
             (None, _) => vec![aspect("object", NOTHING.to_owned())],
         },
-        Content::Data(_) | Content::UnknownEntry { .. } => Vec::new(),
+        Content::Data(_) | Content::UnknownEntry { .. } | Content::UnknownObject(_) => Vec::new(),
     }
 }
 

@@ -121,13 +121,16 @@ impl Looker {
             Err(Errno::ENOENT) => open_beneath(&self.handles, parts::part_path(gfid), flags),
             other => other,
         };
+        let is_stuck = || {
+            [(&self.handles, handle_path(gfid)), (&self.orphans, gfid.hex()), (&self.handles, parts::part_path(gfid))]
+                .iter()
+                .any(|(dir, path)| rebuild::is_stuck(dir, path.as_bytes()))
+        };
         match opened {
             Ok(file) => Ok(Some(file)),
             Err(Errno::ENOENT) => Ok(None),
             // Its object counts as damaged, so the comparison looks at it and goes on.
-            Err(error) if is_damage(error) && rebuild::is_stuck(&self.handles, handle_path(gfid).as_bytes()) => {
-                Ok(None)
-            }
+            Err(error) if is_damage(error) && is_stuck() => Ok(None),
             Err(error) => Err(error),
         }
     }

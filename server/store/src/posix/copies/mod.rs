@@ -46,6 +46,7 @@ mod tests;
 
 use super::{PosixStore, ReadError, proc_path};
 use crate::files::DataFile as _;
+use crate::unreadable::Gap;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -81,6 +82,8 @@ enum Content {
     UnknownEntry {
         exists: bool,
     },
+    /// From cluster version 9: the source has nothing under this gfid, except perhaps in these gaps.
+    UnknownObject(Vec<Gap>),
 }
 
 impl Content {
@@ -177,7 +180,11 @@ fn reservations_if_empty(
 
 /// Whether a content says that there is no such object.
 pub fn is_gone(content: &[u8]) -> bool {
-    matches!(Content::decode(content), Ok(Content::Object(content)) if content.object.is_none())
+    match Content::decode(content) {
+        Ok(Content::Object(content)) => content.object.is_none(),
+        Ok(Content::UnknownObject(gaps)) => !unreadable::gaps::hide_object(&gaps),
+        _ => false,
+    }
 }
 
 /// See `HealStore::says_parked`.
@@ -191,7 +198,7 @@ pub fn object_in(content: &[u8]) -> Option<(Gfid, Kind)> {
     match Content::decode(content).ok()? {
         Content::Entry(entry) => entry.object.map(|(gfid, kind)| (Gfid(gfid), kind)),
         Content::Object(content) => Meta::decode(&content.object?.record).ok().map(|meta| (meta.gfid, meta.kind)),
-        Content::Data(_) | Content::UnknownEntry { .. } => None,
+        Content::Data(_) | Content::UnknownEntry { .. } | Content::UnknownObject(_) => None,
     }
 }
 
@@ -236,6 +243,11 @@ pub fn take_over(store: &mut PosixStore, key: &Key, content: &[u8]) -> Result<()
             if content.object.as_ref().is_some_and(unreadable::is_stand_in) =>
         {
             unreadable::target::take_stand_in(store, gfid, content.object.ok_or(Errno::EPROTO)?)
+        }
+        // Only the heal of an object's own key removes it.
+        (Key::Data { .. }, Content::UnknownObject(gaps)) if !unreadable::gaps::hide_object(&gaps) => Ok(()),
+        (Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. }, Content::UnknownObject(gaps)) => {
+            unreadable::gaps::take(store, gfid, &gaps)
         }
         // The heal that replaces a stand-in asks for all its data.
         (Key::Data { gfid, .. }, Content::Data(_)) if unreadable::has_stand_in(store, gfid) => Ok(()),

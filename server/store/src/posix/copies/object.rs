@@ -117,6 +117,8 @@ pub(super) fn file_is_orphan(store: &PosixStore, gfid: &Gfid) -> Result<Option<b
         match fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => return Ok(Some(is_orphan)),
             Err(Sys::NOENT) => {}
+            // Damage in `orphans` must not hide directories, which are never there.
+            Err(_) if is_orphan && (*gfid == Gfid::ROOT || store.dir_place(gfid)?.is_some()) => {}
             Err(error) => return Err(errno(error)),
         }
     }

@@ -1,17 +1,18 @@
 //! The ctime scan: finds what may have changed before a power loss, if the trail cannot tell (PROTOCOL 19). It reads every
 //! inode of the brick.
 
+use super::unreadable::gaps;
 use super::{PosixStore, object, place};
 use crate::BrickStore as _;
 use crate::condition::BrickCondition as _;
 use crate::fs::{self, File, Stat};
 use crate::heal::Scan;
 use crate::posix::{errno, open_dir};
-use crate::unreadable::is_damage;
+use crate::unreadable::{Gap, UnreadableStore as _, is_damage};
 use crate::walker::{Area, Found, Walker};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{Gfid, TxId};
+use brickfs_common::ids::Gfid;
 use brickfs_common::name::RESERVED_ROOT_NAME;
 use brickfs_replication::key::{Key, TO_END};
 use rustix::fs::AtFlags;
@@ -173,15 +174,18 @@ fn walk_nameless(store: &PosixStore, each: &mut dyn FnMut(Key)) {
 /// Every record counts, however old. A power loss can erase its deletion here and from all logs, while another replica
 /// keeps the deletion.
 fn walk_transactions(store: &mut PosixStore, each: &mut dyn FnMut(Key)) -> Result<(), Errno> {
-    let mut ids: Vec<TxId> = Vec::new();
-    for dir in store.tx_records.dirs() {
-        each_name(dir, &mut |name| {
-            ids.extend(id_of(name).map(|id| TxId(id.0)));
-            Ok(())
-        })?;
+    let mut ids = Vec::new();
+    for listed in store.tx_records.dirs().map(|dir| gaps::list(store, dir)) {
+        let (found, is_partial) = listed?;
+        ids.extend(found);
+        if is_partial {
+            store.note_needs_fsck();
+            store.note_gap(Gap::Transactions)?;
+            each(Gap::Transactions.key());
+        }
     }
     ids.sort_unstable();
     ids.dedup();
-    ids.into_iter().for_each(|tx| each(Key::Object { gfid: Gfid(tx.0) }));
+    ids.into_iter().for_each(|gfid| each(Key::Object { gfid }));
     Ok(())
 }

@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `source` | makes up the states of what the primary cannot read |
 //! | `target` | takes them over without losing a copy, and clears the replica's own damage |
+//! | `gaps` | handles what damaged directories in `.brickfs` hide |
 //! | `rebuild` | removes names that the kernel refuses to unlink |
 //! | `register` | knows the paths for `volume status` |
 
+pub(in crate::posix) mod gaps;
 pub(in crate::posix) mod rebuild;
 pub(in crate::posix) mod register;
 mod source;
@@ -17,7 +19,7 @@ use super::object::{self, ObjectState};
 use super::{PosixStore, entry};
 use crate::BrickStore as _;
 use crate::condition::BrickCondition as _;
-use crate::unreadable::{News, UnreadableStore, is_damage};
+use crate::unreadable::{Gap, News, UnreadableStore, is_damage};
 use crate::walker::{Detour, Detours};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
@@ -48,6 +50,8 @@ pub(in crate::posix) struct Unreadable {
     is_detouring: bool,
     map: Option<Arc<VolumeMap>>,
     needs_fsck: bool,
+    hides_orphans: bool,
+    hides_transactions: bool,
     news: News,
 }
 
@@ -172,11 +176,21 @@ impl UnreadableStore for PosixStore {
         self.rewrite_meta(dir, |meta| meta.flags |= IS_STAND_IN)
     }
 
-    fn set_detours(&mut self, detours: Arc<Detours>) -> bool {
+    fn set_detours(&mut self, detours: Arc<Detours>) {
         self.note_needs_fsck();
         self.unreadable.detours = detours;
-        // No name leads to a part, and a missing part would read as a hole.
-        !self.is_striped
+    }
+
+    fn note_gap(&mut self, gap: Gap) -> Result<(), Errno> {
+        gaps::note(self, gap)
+    }
+
+    fn gaps(&self) -> Vec<Gap> {
+        gaps::noted(self)
+    }
+
+    fn hides_transactions(&self) -> bool {
+        self.unreadable.hides_transactions
     }
 
     fn set_map(&mut self, map: &Arc<VolumeMap>) {

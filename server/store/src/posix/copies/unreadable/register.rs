@@ -29,9 +29,15 @@ const NAMES_MAX: usize = 1_024;
 #[derive(Default)]
 pub(super) struct Register {
     unreadable: BTreeSet<(Gfid, Vec<u8>)>,
-    /// The brick has had a stand-in. Other bricks do no work for them.
+    /// The brick has had a stand-in or a gap. Other bricks do no work for them.
     is_used: bool,
     is_sealed: bool,
+}
+
+impl Register {
+    pub fn is_used(&self) -> bool {
+        self.is_used
+    }
 }
 
 /// Call it when the brick opens.
@@ -40,7 +46,7 @@ pub(in crate::posix) fn load(store: &mut PosixStore, is_sealed: bool) {
     store.unreadable.register = Register { unreadable: BTreeSet::new(), is_used, is_sealed };
 }
 
-fn open(store: &mut PosixStore) -> Result<File, Errno> {
+pub(super) fn open(store: &mut PosixStore) -> Result<File, Errno> {
     rebuild::own_dir(store, DIR).inspect(|_| store.unreadable.register.is_used = true)
 }
 

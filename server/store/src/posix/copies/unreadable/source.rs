@@ -5,13 +5,13 @@
 
 use super::super::entry::EntryState;
 use super::super::object::{self, ObjectContent, ObjectState};
-use super::super::{Content, PosixStore, data, place, read_key};
-use super::{digest_xattr, gfid_for_name, has_stand_in, made_up_record, made_up_state, rebuild, register};
+use super::super::{Content, PosixStore, data, lacks_object, place, read_key};
+use super::{digest_xattr, gaps, gfid_for_name, has_stand_in, made_up_record, made_up_state, rebuild, register};
 use crate::files::DataFile as _;
 use crate::fs::{self, File};
 use crate::posix::dirs::limbo_gfid;
 use crate::posix::{ReadError, dir_handle_path, errno, open_beneath, open_dir, proc_path, tracked};
-use crate::unreadable::{UnreadableStore as _, is_damage};
+use crate::unreadable::{Gap, UnreadableStore as _, is_damage};
 use crate::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
@@ -47,6 +47,16 @@ fn encode(key: &Key, state: ObjectState) -> Result<(Key, Bytes), Errno> {
 
 /// See `UnreadableStore::read_for_heal`. The data of a stand-in is sent as its object.
 pub(super) fn read(store: &mut PosixStore, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {
+    if let Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } = key {
+        if let Some(gap) = Gap::ALL.into_iter().find(|gap| gap.key() == Key::Object { gfid: *gfid })
+            && store.gaps().contains(&gap)
+        {
+            return Ok((key.clone(), Content::UnknownObject(vec![gap]).encode()?));
+        }
+        if gaps::may_be_orphan(store, gfid) && lacks_object(store, gfid) {
+            return Err(Errno::EIO);
+        }
+    }
     if let Key::Data { gfid, .. } = key
         && let Some((meta, _)) = object::record_here(store, gfid)?
         && meta.is_stand_in()
@@ -83,7 +93,13 @@ pub(super) fn read_around_damage(
     match key {
         Key::Entry { parent, name } => Ok((key.clone(), entry_for(store, (parent, name), unsent).encode()?)),
         Key::Data { .. } if is_dir(store, gfid) => Ok((key.clone(), Content::Data(None).encode()?)),
-        _ => encode(key, stand_in_for(store, gfid)),
+        _ => match gaps::state_of(store, gfid) {
+            Some(Content::Object(_)) if matches!(key, Key::Data { .. }) => {
+                Ok((key.clone(), Content::Data(None).encode()?))
+            }
+            Some(state) => Ok((key.clone(), state.encode()?)),
+            None => encode(key, stand_in_for(store, gfid)),
+        },
     }
 }
 
@@ -145,7 +161,7 @@ fn listing(at: &File, path: &[u8]) -> impl Iterator<Item = fs::Entry> + use<> {
     open_dir(at, path).ok().and_then(|dir| fs::entries(dir).ok()).into_iter().flatten().map_while(Result::ok)
 }
 
-fn is_dir(store: &PosixStore, gfid: &Gfid) -> bool {
+pub(super) fn is_dir(store: &PosixStore, gfid: &Gfid) -> bool {
     let is_listed = |_| {
         let handle = dir_handle_path(gfid);
         listing(&store.handles, rebuild::bucket_of(gfid).as_bytes()).any(|it| handle.as_bytes().ends_with(&it.name))
@@ -193,6 +209,13 @@ fn identify(store: &mut PosixStore, (parent, name): (&Gfid, &[u8]), unsent: &[Gf
 }
 
 fn entry_for(store: &mut PosixStore, (parent, name): (&Gfid, &[u8]), unsent: &[Gfid]) -> Content {
+    // Only the claim is unreadable. It is not used while an object of this set bears the name.
+    if let Ok(Some(meta)) = store.entry(parent, name) {
+        return match meta.kind == Kind::Directory && meta.home != store.set {
+            true => Content::UnknownEntry { exists: false },
+            false => Content::Entry(EntryState { object: Some((meta.gfid.0, meta.kind)), ..EntryState::default() }),
+        };
+    }
     let is_reachable = store.dir(parent).is_ok();
     let exists = is_reachable && !is_foreign(store, parent, name);
     if exists {

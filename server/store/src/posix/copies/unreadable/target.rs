@@ -3,10 +3,10 @@
 use super::super::entry::{self, EntryState};
 use super::super::object::{self, ObjectContent, ObjectState};
 use super::super::{Content, PosixStore, check_place, object_in, peek_name, place};
+use super::gaps::is_local;
 use super::{DIGEST_XATTR, MADE_UP, digest_xattr, gfid_for_name, has_stand_in, made_up_record, made_up_state};
 use super::{rebuild, register, source};
 use crate::BrickStore as _;
-use crate::condition::BrickCondition as _;
 use crate::posix::{handle_path, open_dir, own_names, parts};
 use crate::unreadable::{UnreadableStore as _, is_damage};
 use brickfs_common::attr::Kind;
@@ -88,7 +88,6 @@ pub(in crate::posix) fn past_damage(
     (key, content): (&Key, &[u8]),
     step: impl Fn(&mut PosixStore) -> Result<(), Errno>,
 ) -> Result<(), Errno> {
-    let is_local = |store: &PosixStore, error| is_damage(error) && store.has_cluster_9() && store.check_disk().is_ok();
     let mut result = store.heal_step(&step);
     if result.is_err_and(|error| is_local(store, error)) {
         result = store.heal_step(|store| if clear(store, key, content)? { step(store) } else { result });
