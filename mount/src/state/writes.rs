@@ -136,7 +136,7 @@ impl State {
         let (Origin::Write { ino, .. } | Origin::Attributes { ino, .. }) = origin else { return };
         match (&reply.result, &reply.attr, origin) {
             (Ok(_), Some(attr), _) => self.learn(Some(attr), asked),
-            (Ok(_), None, Origin::Write { .. }) => self.tables.wrote(ino, 0),
+            (Ok(_), None, Origin::Write { .. }) => self.tables.count_change(ino),
             _ => self.tables.changed(ino),
         }
     }

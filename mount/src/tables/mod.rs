@@ -491,7 +491,8 @@ impl Tables {
         self.made.closed(ino, handle);
     }
 
-    fn count_change(&mut self, ino: u64) {
+    /// Like `changed`, but keeps what is known of a file that was just made.
+    pub fn count_change(&mut self, ino: u64) {
         self.clock += 1;
         if let Some(inode) = self.inodes.get_mut(ino) {
             inode.change(self.clock);

@@ -97,6 +97,18 @@ fn a_new_descriptor_s_fsync_reports_the_writes_that_were_queued() {
 }
 
 #[test]
+fn an_answered_direct_write_is_not_reported_as_lost() {
+    let saved = Saved::default();
+    let first = saved.start(0);
+    let ino = first.file(7);
+    let written = first.write(ino, first.open_by_brick(ino, libc::O_RDWR | libc::O_DIRECT), 0, b"x");
+    first.answer(FopReply { result: Ok(Answer::Written { count: 1, offset: 0 }), ..done() });
+    written.take().unwrap();
+    let rig = saved.start(1);
+    assert_eq!(fsync(&rig, rig.open_file(7)), Ok(()));
+}
+
+#[test]
 fn the_first_syncfs_flushes_the_volume_and_fails() {
     let rig = Saved::default().start(1);
     let first = ask!(rig, sync_all(ME));

@@ -193,6 +193,7 @@ impl<'a> Owner<'a> {
         if !(self.record.phase.is_dirty() || is_file && self.record.phase == Phase::Reading) {
             return Ok(());
         }
+        sync_after_failure(&self.file).with_context(|| format!("cannot update the state of container '{name}'"))?;
         if assume_fenced {
             return self.set(Phase::Stopped);
         }
@@ -209,7 +210,7 @@ impl<'a> Owner<'a> {
         let fenced = if is_file {
             disk::wait_for_lock(&old).and_then(|layer| {
                 // A stalled server extends its leases, so the margin counts from when every part has answered.
-                layer.sync_data()?;
+                sync_after_failure(&layer)?;
                 std::thread::sleep(stripe_lease_margin());
                 layer.sync_data()?;
                 self.set(Phase::Stopped)
@@ -270,6 +271,11 @@ impl Drop for Owner<'_> {
     fn drop(&mut self) {
         let _ = lock::unlock(&self.file); // the close releases it too, but asynchronously
     }
+}
+
+/// Syncs a file of a failed run. If that run was on this mount and has lost unsynced writes, the first sync reports them.
+fn sync_after_failure(file: &File) -> std::io::Result<()> {
+    file.sync_data().or_else(|_| file.sync_data())
 }
 
 fn delete_layer(path: &Path) -> std::io::Result<()> {
