@@ -8,6 +8,7 @@
 //!
 //! A shared bundle is never renewed or written. The operator replaces its file, and this module adopts the new one.
 
+use crate::records::{Records, Table};
 use crate::security::authority::AuthorityCertificate;
 use crate::security::bundle::Bundle;
 use crate::security::connect::{connect_to_any, describe};
@@ -21,13 +22,16 @@ use brickfs_common::cluster::fleet_rights::FleetRights;
 use brickfs_proto::v1::RenewRequest;
 use brickfs_proto::v1::cluster_client::ClusterClient;
 use rustix::fs::{FlockOperation, flock};
+use std::ffi::OsStr;
 use std::fs::File;
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, Weak, mpsc};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
+use zeroize::Zeroizing;
 
 /// Longest pause between two looks at the own certificate, so that a clock that was set is noticed.
 const LOOK_MAX: Duration = Duration::from_secs(600);
@@ -51,18 +55,40 @@ struct Keys {
     renewing: Mutex<Option<mpsc::SyncSender<()>>>,
     /// The certificate of a new CA that this process has reported as stored.
     confirmed: Mutex<Option<Serial>>,
+    /// The text of the bundle in use. The file may be gone, or older.
+    current: Mutex<Zeroizing<String>>,
+    records: Records,
 }
 
 impl Away {
     /// By the bundle in a file, over these addresses, or those of the bundle.
     pub fn open(file: &Path, addresses: Option<Vec<String>>) -> anyhow::Result<Away> {
-        let bundle = read(file)?;
+        Away::with_bundle(file, read(file)?, addresses)
+    }
+
+    /// Continues with the bundle that an earlier process has used, or with its file if that bundle has expired.
+    pub(crate) fn resume(records: &Records, addresses: Vec<String>) -> anyhow::Result<Away> {
+        let (file, text): (Vec<u8>, String) = records.load_one(Table::Bundle).context("no bundle was saved")?;
+        let (file, text) = (Path::new(OsStr::from_bytes(&file)), Zeroizing::new(text));
+        let saved = Bundle::parse(&text).and_then(|bundle| Away::with_bundle(file, bundle, Some(addresses.clone())));
+        saved.or_else(|_| Away::open(file, Some(addresses)))
+    }
+
+    /// Saves the bundle now, and whenever it changes.
+    pub(crate) fn save_to(&self, records: &Records) {
+        self.keys.records.attach(records);
+        self.keys.save();
+    }
+
+    fn with_bundle(file: &Path, bundle: Bundle, addresses: Option<Vec<String>>) -> anyhow::Result<Away> {
         let credentials = Credentials::new(identity_of(&bundle)?, Revocations::default());
         let keys = Arc::new(Keys {
             file: file.to_owned(),
             credentials,
             renewing: Mutex::default(),
             confirmed: Mutex::default(),
+            current: Mutex::new(bundle.text()?),
+            records: Records::default(),
         });
         Ok(Away { addresses: addresses.unwrap_or(bundle.addresses), keys })
     }
@@ -161,6 +187,19 @@ fn keep_renewed(keys: &Weak<Keys>, addresses: &[String], ended: &mpsc::Receiver<
 }
 
 impl Keys {
+    /// Uses a bundle for all later connections.
+    fn adopt(&self, bundle: &Bundle) -> anyhow::Result<()> {
+        self.credentials.replace_identity(identity_of(bundle)?);
+        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = bundle.text()?;
+        self.save();
+        Ok(())
+    }
+
+    fn save(&self) {
+        let text = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        self.records.put(Table::Bundle.row(0), (self.file.as_os_str().as_bytes(), text.as_str()));
+    }
+
     fn wake(&self) {
         if let Some(renewing) = &*self.renewing.lock().unwrap_or_else(PoisonError::into_inner) {
             // If the channel is full, the thread is about to wake anyway.
@@ -170,7 +209,8 @@ impl Keys {
 
     /// Adopts a bundle that another process has renewed or an operator has installed. Renewals report a bad file.
     fn reload(&self) {
-        let Ok(found) = self.read_own().and_then(|bundle| identity_of(&bundle)) else { return };
+        let Ok(bundle) = self.read_own() else { return };
+        let Ok(found) = identity_of(&bundle) else { return };
         let own = self.credentials.identity();
         if found.authority() != own.authority() {
             // All sessions reconnect now, and hear the announcement again if it still applies.
@@ -178,7 +218,7 @@ impl Keys {
         } else if found.expires() <= own.expires() {
             return;
         }
-        self.credentials.replace_identity(found);
+        self.adopt(&bundle).ok();
     }
 
     fn read_own(&self) -> anyhow::Result<Bundle> {
@@ -237,7 +277,7 @@ impl Keys {
             self.store(&bundle)?;
             tracing::info!(file = %self.file.display(), "this client has switched to the new CA");
         }
-        self.credentials.replace_identity(identity_of(&bundle)?);
+        self.adopt(&bundle)?;
         self.ask(addresses, &bundle, &RenewRequest { is_confirmation: true, ..RenewRequest::default() })?;
         *confirmed = Some(bundle.who().serial);
         Ok(())
@@ -263,16 +303,15 @@ impl Keys {
         // If another process is renewing it, the next look sees the result.
         let Some(_lock) = self.lock(FlockOperation::NonBlockingLockExclusive)? else { return Ok(()) };
         let bundle = self.read_own()?;
-        self.credentials.replace_identity(identity_of(&bundle)?);
+        self.adopt(&bundle)?;
         if !is_due(&self.credentials.identity()) {
             return Ok(());
         }
         // Copies of the bundle on other hosts may have taken all of the client's certificates. Keeping the key takes none.
         let request = |key: NewKey| self.request(addresses, &bundle, &key, bundle.authority());
         let renewed = request(NewKey::make()?).or_else(|_| request(bundle.same_key()?))?;
-        let identity = identity_of(&renewed)?;
         // Used also where it cannot be kept: it is one of the few that this client may have.
-        self.credentials.replace_identity(identity);
+        self.adopt(&renewed)?;
         self.store(&renewed)?;
         tracing::info!(file = %self.file.display(), "the certificate of this client was renewed");
         Ok(())

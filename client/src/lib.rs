@@ -10,6 +10,7 @@
 //! | `grpc`, `connection` | the connection to a node, and its interface |
 //! | `session` | the state of the session with one node |
 //! | `routing`, `calls` | what all sessions know together, and the tables of one |
+//! | `records` | what a mount saves for the process that succeeds it |
 //!
 //! Each uses only those below it.
 
@@ -29,6 +30,8 @@ mod options;
 mod permits;
 pub mod probe;
 mod reconnect;
+#[doc(hidden)]
+pub mod records;
 mod router;
 mod routing;
 mod session;

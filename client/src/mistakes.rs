@@ -11,6 +11,12 @@ pub enum Mistake {
     RenumbersResends,
     /// No descriptor reports that a power loss has undone its writes.
     HidesPowerLoss,
+    /// A restarted mount does not reclaim its locks.
+    RestartForgetsLocks,
+    /// After a restart, new descriptors share their pages with earlier writers.
+    RestartSharesPages,
+    /// A restarted mount does not know which changes are unsynced.
+    RestartForgetsUnsynced,
     /// A recall is acknowledged, and the cache keeps the entry.
     IgnoresRecalls,
     /// A recalled permit is returned before the queued changes have arrived.

@@ -3,6 +3,8 @@
 //! The first session is with the node that the user named. Every other node with a brick of the volume gets one too, in the
 //! background, even if it has no primary: it can send news when the others cannot, and is ready for a failover.
 
+mod resume;
+
 use crate::away::Away;
 use crate::calls::numbers::LINKS_MAX;
 use crate::calls::pending::{Limit, PendingCall};
@@ -137,6 +139,12 @@ impl Router {
         Router::over(Link { shared, runtime: None }, options, client, Some(embedding))
     }
 
+    /// A router without sessions.
+    fn new(options: ConnectOptions, client: Client, embedding: Option<Arc<dyn Embedding>>) -> Router {
+        let all = (0..LINKS_MAX).map(|_| OnceLock::new()).collect();
+        Router { all, client, options, embedding, on_locks_lost: OnceLock::new(), following: Mutex::default() }
+    }
+
     /// With that session, and one with each other node that has members of the volume's sets.
     fn over(
         first: Link,
@@ -144,14 +152,7 @@ impl Router {
         client: Client,
         embedding: Option<Arc<dyn Embedding>>,
     ) -> Result<Arc<Router>, ConnectError> {
-        let links = Router {
-            all: (0..LINKS_MAX).map(|_| OnceLock::new()).collect(),
-            client,
-            options,
-            embedding,
-            on_locks_lost: OnceLock::new(),
-            following: Mutex::default(),
-        };
+        let links = Router::new(options, client, embedding);
         links.all[0].set(first).ok(); // it is empty
         let links = Arc::new(links);
         let begun = {
@@ -180,26 +181,41 @@ impl Router {
                 tracing::error!(%node, "the limit of {LINKS_MAX} node sessions is reached");
                 break;
             };
-            let options = ConnectOptions { target: Target::Beside, ..self.options.clone() };
-            let shared = Arc::new(Session::new(options, &self.client, place));
-            shared.expect(node);
-            shared.set_peers(Arc::<Router>::downgrade(self));
-            let runtime = self.embedding.is_none().then(new_runtime).transpose()?;
-            // No session has that place.
-            self.all[place].set(Link { shared: shared.clone(), runtime: runtime.clone() }).ok();
-            if let Some(on_locks_lost) = self.on_locks_lost.get().cloned() {
-                shared.set_on_locks_lost(on_locks_lost);
-            }
-            if let Some(runtime) = runtime {
-                start_thread(move || {
-                    event_loop::run(&shared, &runtime, reconnect::tasks(&shared, Box::<Grpc>::default(), None))
-                })?;
-            } else if let Some(embedding) = &self.embedding {
-                shared.give_loop_away();
-                reconnect::tasks(&shared, embedding.connection(), None)
-                    .into_iter()
-                    .for_each(|task| embedding.spawn(task));
-            }
+            let link = self.add_session(place, Target::Beside, |shared| shared.expect(node))?;
+            self.run(link)?;
+        }
+        Ok(())
+    }
+
+    /// Adds a session at the first free place. `prepare` tells it its node.
+    fn add_session(
+        self: &Arc<Self>,
+        place: usize,
+        target: Target,
+        prepare: impl FnOnce(&Session),
+    ) -> Result<&Link, ConnectError> {
+        let shared = Arc::new(Session::new(ConnectOptions { target, ..self.options.clone() }, &self.client, place));
+        prepare(&shared);
+        shared.save();
+        shared.set_peers(Arc::<Router>::downgrade(self));
+        let runtime = self.embedding.is_none().then(new_runtime).transpose()?;
+        let link = self.all[place].get_or_init(|| Link { shared, runtime });
+        if let Some(on_locks_lost) = self.on_locks_lost.get().cloned() {
+            link.shared.set_on_locks_lost(on_locks_lost);
+        }
+        Ok(link)
+    }
+
+    /// Starts the tasks of such a session, which connects in the background.
+    fn run(&self, link: &Link) -> Result<(), ConnectError> {
+        let shared = link.shared.clone();
+        if let Some(runtime) = link.runtime.clone() {
+            start_thread(move || {
+                event_loop::run(&shared, &runtime, reconnect::tasks(&shared, Box::<Grpc>::default(), None))
+            })?;
+        } else if let Some(embedding) = &self.embedding {
+            shared.give_loop_away();
+            reconnect::tasks(&shared, embedding.connection(), None).into_iter().for_each(|task| embedding.spawn(task));
         }
         Ok(())
     }

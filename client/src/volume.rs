@@ -4,6 +4,7 @@ use crate::calls::pending::Limit;
 use crate::clock;
 use crate::connection::Embedding;
 pub use crate::options::{ConnectOptions, Target};
+use crate::records::{Reclaims, Records};
 use crate::router::Router;
 use crate::session::{OnLocksLost, Peers as _, leases};
 use crate::stripes::Striper;
@@ -59,6 +60,33 @@ impl Volume {
         embedding: Arc<dyn Embedding>,
     ) -> Result<Volume, ConnectError> {
         Router::connect_embedded(options, id, embedding).await.map(Volume::over)
+    }
+
+    /// Saves what `restore` needs, now and whenever it changes. To be called before the first lock.
+    #[doc(hidden)]
+    pub fn save_to(&self, records: &Records) {
+        self.links.save_to(records);
+    }
+
+    /// Rebuilds the client of a process that has died, without a server. Set the callbacks, and then call `resume` once.
+    #[doc(hidden)]
+    pub fn restore(records: &Records, embedding: Option<Arc<dyn Embedding>>) -> Result<Volume, ConnectError> {
+        Router::restore(records, embedding).map(Volume::over)
+    }
+
+    /// Connects a restored client in the background, and reclaims its open files and locks.
+    #[doc(hidden)]
+    pub fn resume(&self, reclaims: &Reclaims) -> Result<(), ConnectError> {
+        if let Some(striper) = &self.striper {
+            reclaims.owners.iter().for_each(|(gfid, _)| striper.note_locked(*gfid));
+        }
+        self.links.resume(reclaims)
+    }
+
+    /// Whether a node has accepted the client since `resume`, or else why none has. `None` until all have been tried.
+    #[doc(hidden)]
+    pub fn resumption(&self) -> Option<Result<(), ConnectError>> {
+        self.links.resumption()
     }
 
     fn over(links: Arc<Router>) -> Volume {

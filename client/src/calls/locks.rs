@@ -5,7 +5,10 @@
 //! A call that was given up while it waited for a lock may have got it all the same. Its answer tells; then the server
 //! is told again what this owner holds, once no other of its calls is on the way.
 
+mod saved;
+
 use crate::calls::retry::is_retry;
+use crate::records::Records;
 use brickfs_common::fop::{Answer, Fop, FopReply, LOCKS_OF_CLIENT_MAX, ObjectRef, OwnedLock};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::lock_proofs::{FileProofs, LockProof};
@@ -63,9 +66,15 @@ pub struct HeldLocks {
     abandoned: BTreeMap<u64, LockCall>,
     /// Whom the server may have given more than is known here.
     in_doubt: HashSet<Key>,
+    records: Records,
 }
 
 impl HeldLocks {
+    /// No locks. Later ones are copied to `records`.
+    pub fn new(records: Records) -> HeldLocks {
+        HeldLocks { records, ..HeldLocks::default() }
+    }
+
     /// Whether no lock is held or asked for.
     pub fn is_empty(&self) -> bool {
         self.files.is_empty() && self.asking.is_empty()
@@ -94,18 +103,22 @@ impl HeldLocks {
             }
             return;
         }
-        let Some((_, locks, _)) = self.files.get_mut(&call.object.gfid) else { return };
-        let strong = locks.of(call.owner).iter().filter(|lock| lock.kind == LockKind::Exclusive);
+        let Some(file) = self.files.get_mut(&call.object.gfid) else { return };
+        let strong = file.1.of(call.owner).iter().filter(|lock| lock.kind == LockKind::Exclusive);
         let ranges: Vec<LockRange> = strong.filter_map(|lock| lock.range.common(&call.range)).collect();
         for range in ranges {
-            // Too many are refused before.
-            locks.set(call.owner, range, Some(LockKind::Shared), call.pid).ok();
+            saved::change(&self.records, file, (call.owner, range), |(_, locks, _)| {
+                // Too many are refused before.
+                locks.set(call.owner, range, Some(LockKind::Shared), call.pid).ok();
+            });
         }
     }
 
     /// Nothing of a file is open any more, so nothing of it is locked.
     pub fn forget_file(&mut self, gfid: &Gfid) {
-        self.files.remove(gfid);
+        if let Some(file) = self.files.remove(gfid) {
+            saved::erase(&self.records, &file);
+        }
     }
 
     /// It was answered. Answers what is to be asked now.
@@ -150,11 +163,14 @@ impl HeldLocks {
 
     fn set(&mut self, call: &LockCall, proof: Option<LockProof>) {
         let empty = || (call.object, FileLocks::default(), FileProofs::default());
-        let (_, locks, proofs) = self.files.entry(call.object.gfid).or_insert_with(empty);
-        proofs.set(call.owner, proof.map_or(call.range, |proof| proof.range), proof);
-        // The server refuses what is too much before it is known here.
-        locks.set(call.owner, call.range, call.kind, call.pid).ok();
-        if locks.is_empty() {
+        let file = self.files.entry(call.object.gfid).or_insert_with(empty);
+        let proven = proof.map_or(call.range, |proof| proof.range);
+        saved::change(&self.records, file, (call.owner, proven), |(_, locks, proofs)| {
+            proofs.set(call.owner, proven, proof);
+            // The server refuses what is too much before it is known here.
+            locks.set(call.owner, call.range, call.kind, call.pid).ok();
+        });
+        if file.1.is_empty() {
             self.files.remove(&call.object.gfid);
         }
     }
@@ -163,6 +179,7 @@ impl HeldLocks {
         if let Some(at) = self.weakening.iter().position(|other| other == call) {
             self.weakening.swap_remove(at);
         }
+        saved::end_call(&self.records, call);
         let key = call.key();
         if let Some(count) = self.asking.get_mut(&key) {
             *count -= 1;
@@ -213,6 +230,7 @@ impl HeldLocks {
 
     /// Adds what another node was told of before.
     pub fn add(&mut self, held: HeldFile) {
+        saved::write(&self.records, &held);
         // Nothing of this file was held here: its set is led from here only now.
         self.files.insert(held.0.gfid, held);
     }
@@ -225,6 +243,7 @@ impl HeldLocks {
 
     /// A call comes that was another node's.
     pub fn comes(&mut self, call: &LockCall) {
+        saved::begin_call(&self.records, call);
         self.weakening.extend(Some(*call).filter(|call| call.kind != Some(LockKind::Exclusive)));
         *self.asking.entry(call.key()).or_default() += 1;
     }
@@ -249,7 +268,13 @@ impl HeldLocks {
     /// All locks were lost; answers the files.
     pub fn lose_all(&mut self) -> Vec<ObjectRef> {
         self.in_doubt.clear();
-        std::mem::take(&mut self.files).into_values().map(|(object, ..)| object).collect()
+        std::mem::take(&mut self.files).into_values().map(|file| self.lose(&file)).collect()
+    }
+
+    /// Records that locks which were taken from this table are lost. Returns their file.
+    pub fn lose(&self, file: &HeldFile) -> ObjectRef {
+        saved::lose(&self.records, file);
+        file.0
     }
 }
 

@@ -32,6 +32,18 @@ impl Default for Numbers {
     }
 }
 
+impl Numbers {
+    /// Numbers that continue after `last`.
+    pub fn after(last: u64) -> Numbers {
+        Numbers { last: AtomicU64::new(last), ..Numbers::default() }
+    }
+
+    /// The last number that was taken.
+    pub fn last(&self) -> u64 {
+        self.last.load(Ordering::Acquire)
+    }
+}
+
 /// The part of one session.
 #[derive(Default, Debug)]
 pub struct Row {

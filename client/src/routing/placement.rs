@@ -6,7 +6,7 @@ use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::{NodeId, SetId};
 
 /// How calls for a set go.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Lead {
     /// Place of the session with the node of its primary.
     pub place: usize,

@@ -1,8 +1,11 @@
 //! The client's view of a volume: its map, the nodes' addresses, and which session serves each set. Every handshake and
 //! every change brings news. Older news are ignored, because a node may be behind the others.
 
+mod saved;
+
 use super::leases::Leases;
 use super::writeback::Writeback;
+use crate::records::Records;
 use crate::routing::lock_use::LockUse;
 use crate::routing::placement::{Lead, choose_set};
 use crate::security::tls::Credentials;
@@ -20,7 +23,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 /// See the file's head.
 #[derive(Default)]
 pub(crate) struct VolumeView {
-    /// Held for a few lines, and no other lock is taken while it is.
+    /// Held for a few lines, and no other lock but that of `records` is taken while it is.
     known: RwLock<Known>,
     /// How many sessions have calls that wait for longer than they should: another node may know why.
     troubled: AtomicUsize,
@@ -36,6 +39,8 @@ pub(crate) struct VolumeView {
     pub leases: Leases,
     /// Its status, if it is a mount with `-o writeback`.
     pub writeback: Writeback,
+    /// What it saves for a successor.
+    pub records: Records,
 }
 
 #[derive(Default)]
@@ -115,6 +120,7 @@ impl VolumeView {
         if is_new {
             (known.applied, known.map) = (news.applied, Some(Arc::new(map)));
             known.nodes = news.nodes.iter().cloned().collect();
+            self.save_servers(&known);
         }
         Ok(is_new)
     }
@@ -138,9 +144,14 @@ impl VolumeView {
     /// A set has named the loss of power that its state comes from. No set goes back to none.
     pub fn note_loss(&self, set: SetId, loss: u64) {
         let is_known = self.read().losses.get(&set).is_some_and(|known| *known == loss || loss == 0);
-        if !is_known && self.write().losses.insert(set, loss).is_some_and(|before| before != loss) {
+        if is_known {
+            return;
+        }
+        let mut known = self.write();
+        if known.losses.insert(set, loss).is_some_and(|before| before != loss) {
             self.losses_count.fetch_add(1, Ordering::Relaxed);
         }
+        self.save_loss(set, loss);
     }
 
     /// See `note_loss`.
@@ -162,12 +173,15 @@ impl VolumeView {
             }
         }
         (known.leads, known.stand_in) = (leads, stand_in);
+        self.save_leads(&known);
     }
 
     /// The node of a session has accepted the client's locks in all sets that it leads.
     pub fn note_reclaimed(&self, place: usize) {
-        let Known { leads, unreclaimed, .. } = &mut *self.write();
+        let mut known = self.write();
+        let Known { leads, unreclaimed, .. } = &mut *known;
         unreclaimed.retain(|set, _| leads.get(*set).is_some_and(|lead| lead.place != place));
+        self.save_leads(&known);
     }
 
     /// See `Hello::reclaimed_in`.
@@ -248,7 +262,9 @@ impl VolumeView {
 
     /// The file with the key and certificate to show nodes over TLS.
     pub fn set_identity_path(&self, path: PathBuf) {
-        self.write().identity_path = Some(path);
+        let mut known = self.write();
+        known.identity_path = Some(path);
+        self.save_servers(&known);
     }
 
     /// What to show nodes on a machine that is none.

@@ -131,7 +131,7 @@ impl State {
         let mut expired: Vec<_> = self.expired.extract_if(.., |object| is_moved(object.home)).collect();
         if !self.lease.is_zero() && self.confirmed.is_some_and(|at| clock::since(at) > self.lease) {
             // That node may have given them to others, and the next one cannot know.
-            expired.extend(locks.drain(..).map(|(object, ..)| object));
+            expired.extend(locks.drain(..).map(|file| self.locks.lose(&file)));
         }
         Moved { calls, opens: self.opens.take_of(&is_moved), locks, expired }
     }

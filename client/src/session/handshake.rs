@@ -6,6 +6,7 @@ use super::{leases, stand_in};
 use crate::clock;
 use crate::lent::Borrowed;
 use crate::mistakes::Mistake;
+use crate::records::Table;
 use crate::types::ConnectError;
 use brickfs_common::activity::Origin;
 use brickfs_common::cluster::map::VolumeMap;
@@ -124,6 +125,7 @@ impl Session {
             state.are_files_void = false;
         }
         self.lose_locks(welcome.locks_lost);
+        self.save();
         Ok(())
     }
 
@@ -157,6 +159,7 @@ impl Session {
         if let Some(on_locks_lost) = self.on_locks_lost.get() {
             on_locks_lost(&lost);
         }
+        lost.iter().for_each(|file| self.view.records.remove(Table::LostLocks.key(file.gfid, 0)));
         answer_all(given_up, Errno::EIO);
     }
 
@@ -207,6 +210,9 @@ impl Session {
             trouble.clear();
             later.clear();
             (state.lost_since, state.is_removed) = (None, false);
+            if std::mem::take(&mut state.is_resuming) {
+                self.quiet.notify_one();
+            }
         }
         stand_in::review_offer(self, clock::now());
         self.wake_stream();
@@ -215,8 +221,13 @@ impl Session {
 
     /// There is still no session.
     pub(crate) fn failed_to_connect(&self, error: &ConnectError) {
-        self.lock().is_removed |= matches!(error, ConnectError::Removed);
-        self.lost_session(error.to_string());
+        {
+            let mut state = self.lock();
+            state.is_removed |= matches!(error, ConnectError::Removed);
+            state.was_refused = Some(matches!(error, ConnectError::Removed | ConnectError::Refused(_)));
+            state.close(error.to_string());
+        }
+        self.wake_stream();
     }
 
     /// There is no session, and why.

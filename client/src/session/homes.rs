@@ -64,7 +64,10 @@ fn carry_over(
     target.opens.add(object, count);
     match locks {
         Some((_, held, proofs)) if keeps_locks => target.locks.add((object, held, proofs)),
-        Some(_) => target.expired.push(object),
+        Some(lost) => {
+            target.locks.lose(&lost);
+            target.expired.push(object);
+        }
         None => {}
     }
     for mut pending in calls {

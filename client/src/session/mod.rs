@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `state` | the state and its lock |
 //! | `ownership` | which thread runs the session's event loop |
+//! | `saved` | what a successor needs to continue the session |
 //! | `send` | numbers and queues calls |
 //! | `redirects` | resends the calls that a set did not run |
 //! | `leases` | grants, recalls and renewals of cache leases |
@@ -23,6 +24,7 @@ mod ownership;
 mod redirects;
 mod replies;
 mod rings;
+mod saved;
 mod send;
 #[cfg(test)]
 mod sim_tests;
@@ -36,5 +38,6 @@ pub(crate) use failover::Switch;
 pub(crate) use homes::relocate;
 pub(crate) use ownership::become_session_thread;
 pub(crate) use rings::Rings;
+pub(crate) use saved::SavedSession;
 pub(crate) use stand_in::choose_stand_in;
 pub(crate) use state::{Client, OnLocksLost, Peers, Session};

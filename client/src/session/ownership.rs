@@ -20,9 +20,10 @@ pub fn become_session_thread() {
     IS_SESSION_THREAD.set(true);
 }
 
-/// Whether an urgent message may arrive at any time: the grant of a lock, or the recall of a cache lease.
+/// Whether an urgent message may arrive at any time: the grant of a lock, the recall of a cache lease, or the answer to
+/// the handshake after a restart.
 fn needs_watching(state: &State) -> bool {
-    state.pending.has_settled() || state.leases.expects_recalls()
+    state.pending.has_settled() || state.leases.expects_recalls() || state.is_resuming
 }
 
 impl Session {

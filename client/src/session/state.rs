@@ -123,6 +123,10 @@ pub(super) struct State {
     /// The node offers reads without a lease: the epochs of the sets as it knows them.
     pub offered_in: Option<Vec<u64>>,
     pub is_shut_down: bool,
+    /// It continues the session of an earlier process, and has not completed a handshake yet.
+    pub is_resuming: bool,
+    /// Whether the node has refused the last attempt that failed. `None` if none has failed.
+    pub was_refused: Option<bool>,
 }
 
 impl State {
@@ -199,6 +203,7 @@ pub struct Session {
     pub(super) loop_handed_over: Condvar,
     pub(crate) activity: Activity,
     pub(super) client: ClientId,
+    pub(super) numbers: Arc<Numbers>,
     /// Its place among the client's sessions.
     pub(super) place: usize,
     /// The node that this is a session with, once it is known: no other one may answer.
@@ -224,11 +229,16 @@ impl Session {
             loop_handed_over: Condvar::new(),
             activity: Activity::new(CLIENT_QUIET_MAX),
             client: client.id,
+            numbers: client.numbers.clone(),
             place,
             node: OnceLock::new(),
             view: client.view.clone(),
             peers: OnceLock::new(),
-            state: Mutex::new(State { pending, ..State::default() }),
+            state: Mutex::new(State {
+                pending,
+                locks: HeldLocks::new(client.view.records.clone()),
+                ..State::default()
+            }),
             session: AtomicU64::new(0),
             ticks: AtomicU64::new(0),
             on_tick: OnceLock::new(),

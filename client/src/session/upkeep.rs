@@ -34,6 +34,7 @@ impl Session {
         leases::tick(self, now);
         self.renew(now);
         self.update_status();
+        self.save();
         if let Some(on_tick) = self.on_tick.get() {
             on_tick(now);
         }

@@ -88,6 +88,11 @@ impl Striper {
         hints.insert(gfid);
     }
 
+    /// The client has asked for a lock on a file, or has inherited one.
+    pub fn note_locked(&self, gfid: Gfid) {
+        self.files().locked.entry(gfid).or_default();
+    }
+
     /// Writes to the parts of these files that are under way must not be sent again.
     pub fn lose_locks(&self, objects: &[ObjectRef]) {
         let mut files = self.files();
@@ -106,7 +111,7 @@ impl Striper {
         match &mut fop {
             // A passed descriptor would show the end of the head as the end of a file that is striped later.
             Fop::Open { wants_descriptor, .. } | Fop::Read { wants_descriptor, .. } => *wants_descriptor = false,
-            Fop::Lock { object, kind: Some(_), .. } => drop(self.files().locked.entry(object.gfid).or_default()),
+            Fop::Lock { object, kind: Some(_), .. } => self.note_locked(object.gfid),
             _ => {}
         }
         let (me, lock_losses) = (self.clone(), fop.objects()[0].and_then(|object| self.lock_losses(&object.gfid)));

@@ -8,8 +8,8 @@ const BRICK: &str = "server/src/brick/";
 /// Each of these folders may use only those before it.
 const LAYERS: [&str; 3] = ["activity", "host", "session"];
 /// The modules of `client` and of `mount`, in the same order.
-const CLIENT_LAYERS: &str = "clock task mistakes signals types write_behind away probe options calls routing session \
-    connection grpc reconnect event_loop router permits stripes volume inode_search";
+const CLIENT_LAYERS: &str = "clock task mistakes signals types records write_behind away probe options calls routing \
+    session connection grpc reconnect event_loop router permits stripes volume inode_search";
 const MOUNT_LAYERS: &str = "cache consistency ledger promise prefetch tables kernel host backend changes state fs ops";
 /// What the mount's library leaves to its `Host`, so that the simulator can run it.
 const OUTSIDE_WORLD: [&str; 8] =
