@@ -15,10 +15,11 @@ use crate::shifts::Shifts;
 use crate::waiting::{Reached, wait_for_volume};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_client::open_files;
+use brickfs_client::records::Records;
 use brickfs_client::volume::Volume;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::writeback::Failures;
-use brickfs_mount::{Fs, TIMEOUT};
+use brickfs_mount::{Fs, Inheritance, TIMEOUT};
 use fuser::{INodeNo, Session};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::process::CommandExt as _;
@@ -162,10 +163,11 @@ fn mount(
     let session = match worker {
         None => point.mount_as_user(filesystem, &source, &kernel)?,
         Some(worker) => {
-            let (ledger, nothing) = SharedLedger::inherit(worker.memory, worker.generation);
+            let (ledger, nothing) = inherit(worker);
+            volume.save_to(&nothing.records);
             fs.inherit(Box::new(ledger), nothing);
             point.mount(&worker.device, &source, &kernel)?;
-            shake_hands(worker, filesystem, &point, &volume).inspect_err(|_| point.undo_mount())?
+            shake_hands(worker, filesystem, &point).inspect_err(|_| point.undo_mount())?
         }
     };
     drop(lock);
@@ -194,23 +196,19 @@ fn mount(
 }
 
 /// Completes the FUSE handshake of a new mount, and gives the keeper what later workers need.
-fn shake_hands(
-    worker: &Worker,
-    filesystem: Mount,
-    point: &MountPoint,
-    volume: &Volume,
-) -> anyhow::Result<Session<Mount>> {
-    let (failed, device, map) = ("the FUSE handshake with the kernel failed", worker.device.try_clone()?, volume.map());
+fn shake_hands(worker: &Worker, filesystem: Mount, point: &MountPoint) -> anyhow::Result<Session<Mount>> {
+    let (failed, device) = ("the FUSE handshake with the kernel failed", worker.device.try_clone()?);
     let init = device.read_init().context(failed)?;
     let session = device.into_session(filesystem, session_config(), &init, true).context(failed)?;
     let device_number = point.own_device.clone().unwrap_or_default();
-    worker.hand_over(&Handover {
-        device_number,
-        volume_id: map.id.to_string(),
-        volume_name: map.name.clone(),
-        init,
-    })?;
+    worker.hand_over(&Handover { device_number, init })?;
     Ok(session)
+}
+
+/// Reads what earlier workers have left.
+fn inherit(worker: &Worker) -> (SharedLedger, Inheritance) {
+    let (ledger, inheritance) = SharedLedger::inherit(worker.memory, worker.generation);
+    (ledger, Inheritance { records: Records::new(worker.log.clone()), ..inheritance })
 }
 
 /// Continues the mount of a worker that has died.
@@ -219,18 +217,24 @@ fn resume(plan: &MountPlan, mut point: MountPoint, worker: &Worker, handover: &H
     let (signals, counted) = (hear_signals()?, Arc::new(OnceLock::new()));
     keeper::accept_signals();
     obey_signals(signals, point, counted.clone())?;
-    let ((ledger, inheritance), (host, jobs)) = (SharedLedger::inherit(worker.memory, worker.generation), Linux::new());
+    let ((ledger, inheritance), (host, jobs)) = (inherit(worker), Linux::new());
     let root = inheritance.inodes.iter().find(|inode| INodeNo(inode.ino) == INodeNo::ROOT);
     let root = root.context("the mount's root directory is unknown")?.object;
     restart::drop_old_pages(&worker.device, &inheritance, &host)?;
     let exit_code = if inheritance.had_backlog { crate::EXIT_MOUNT_FAILURE } else { 0 };
-    let volume = restart::reconnect(plan, handover, &worker.device, exit_code)?;
+    let volume =
+        restart::persist(plan, &worker.device, exit_code, || Some(Volume::restore(&inheritance.records, None)))?;
     let (fs, shifts, filesystem) = assemble(plan, &volume, host, root);
-    fs.inherit(Box::new(ledger), inheritance);
+    volume.resume(&fs.inherit(Box::new(ledger), inheritance))?;
+    restart::persist(plan, &worker.device, exit_code, || {
+        restart::apply_releases(&worker.device, &fs, &volume);
+        volume.resumption()
+    })?;
+    restart::apply_releases(&worker.device, &fs, &volume);
     counted.get_or_init(|| Arc::downgrade(&fs));
     let session = worker.device.try_clone()?.into_session(filesystem, session_config(), &handover.init, false);
     let session = serve(plan, session.context("cannot continue the FUSE session")?, &shifts, jobs)?;
-    tracing::info!("restarted; files that were open must be opened again");
+    tracing::info!("restarted; files that were open for writing must be opened again");
     Ok((session, volume, fs))
 }
 

@@ -11,8 +11,10 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const FUSE_DEV_IOC_CLONE: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(229, 0);
@@ -21,14 +23,19 @@ const NOTIFY_RESEND: i32 = 7;
 /// Set in the number of a request that is delivered again.
 const UNIQUE_RESEND: u64 = 1 << 63;
 const LOOKUP: u32 = 1;
+const RELEASE: u32 = 18;
+/// The offsets of the inode and the handle in a RELEASE.
+const RELEASE_FIELDS: [usize; 2] = [16, 40];
+/// The keeper never learns which releases a worker has applied, so it keeps the newest.
+const RELEASES_MAX: usize = 1 << 18;
 /// FORGET, INTERRUPT and BATCH_FORGET.
 const WITHOUT_REPLY: [u32; 3] = [2, 36, 42];
 const OUT_HEADER_BYTES: usize = 16;
 /// The kernel refuses a buffer that the largest write would not fit into.
 const BUFFER_BYTES: usize = PIECE_BYTES + (64 << 10);
 
-/// One descriptor of a connection.
-pub struct Device(OwnedFd);
+/// One descriptor of a connection, and the releases that it and its clones have refused.
+pub struct Device(OwnedFd, Arc<Mutex<VecDeque<(u64, u64)>>>);
 
 /// Why `Device::watch` has returned.
 #[derive(PartialEq, Eq)]
@@ -51,7 +58,9 @@ impl Device {
     /// A descriptor for a new mount.
     pub fn open() -> anyhow::Result<Device> {
         let opened = rustix::fs::open("/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty());
-        opened.map(Device).context("cannot open /dev/fuse; is the kernel's fuse module loaded?")
+        opened
+            .map(|fd| Device(fd, Arc::default()))
+            .context("cannot open /dev/fuse; is the kernel's fuse module loaded?")
     }
 
     /// Another descriptor of a mounted connection.
@@ -61,7 +70,23 @@ impl Device {
         // SAFETY: this request reads one 32-bit descriptor number.
         unsafe { rustix::ioctl::ioctl(&clone, rustix::ioctl::Setter::<FUSE_DEV_IOC_CLONE, u32>::new(source)) }
             .context("cannot clone /dev/fuse")?;
-        Ok(clone)
+        Ok(Device(clone.0, self.1.clone()))
+    }
+
+    /// The inodes and handles of the files that were closed while this process or the keeper refused requests. The kernel
+    /// does not repeat a release, so their locks would otherwise stay.
+    pub fn take_releases(&self) -> VecDeque<(u64, u64)> {
+        std::mem::take(&mut *self.1.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn note_release(&self, request: &[u8]) {
+        let field = |at: usize| request.get(at..)?.first_chunk::<8>().copied().map(u64::from_ne_bytes);
+        let [ino, handle] = RELEASE_FIELDS.map(field);
+        let mut releases = self.1.lock().unwrap_or_else(PoisonError::into_inner);
+        releases.extend(ino.zip(handle));
+        if releases.len() > RELEASES_MAX {
+            releases.pop_front();
+        }
     }
 
     /// The first request of a new mount.
@@ -134,6 +159,9 @@ impl Device {
         let length = rustix::io::read(self, &mut *buffer)?;
         let (opcode, rest) = buffer[..length].get(4..).and_then(<[u8]>::split_first_chunk).ok_or(Errno::PROTO)?;
         let unique = u64::from_ne_bytes(*rest.first_chunk().ok_or(Errno::PROTO)?);
+        if u32::from_ne_bytes(*opcode) == RELEASE {
+            self.note_release(&buffer[..length]);
+        }
         let errno = match u32::from_ne_bytes(*opcode) {
             opcode if WITHOUT_REPLY.contains(&opcode) => return Ok(None),
             // After EIO the kernel would drop a cached name, and detach every mount on or below it.

@@ -14,6 +14,7 @@ use crate::device::{Device, Watched};
 use crate::kernel_mount::MountPoint;
 use crate::ledger::Memory;
 use crate::mount_command::MountCommand;
+use crate::record_log::RecordLog;
 use anyhow::Context as _;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process};
@@ -23,6 +24,7 @@ use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The exit code of a worker that wants to be replaced. Rust uses it for a panic.
@@ -41,24 +43,19 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct Handover {
     /// The mount's device number as `MAJOR:MINOR`, or empty.
     pub device_number: String,
-    /// The volume's ID.
-    pub volume_id: String,
-    /// The volume's name.
-    pub volume_name: String,
     /// The kernel's INIT request.
     pub init: Vec<u8>,
 }
 
 impl Handover {
     fn encode(&self) -> Vec<u8> {
-        [self.device_number.as_bytes(), self.volume_id.as_bytes(), self.volume_name.as_bytes(), &self.init].join(&0)
+        [self.device_number.as_bytes(), &self.init].join(&0)
     }
 
     fn decode(message: &[u8]) -> Option<Handover> {
-        let mut parts = message.splitn(4, |byte| *byte == 0);
-        let mut text = || String::from_utf8(parts.next()?.to_vec()).ok();
-        let (device_number, volume_id, volume_name) = (text()?, text()?, text()?);
-        Some(Handover { device_number, volume_id, volume_name, init: parts.next()?.to_vec() })
+        let mut parts = message.splitn(2, |byte| *byte == 0);
+        let device_number = String::from_utf8(parts.next()?.to_vec()).ok()?;
+        Some(Handover { device_number, init: parts.next()?.to_vec() })
     }
 }
 
@@ -68,6 +65,8 @@ pub struct Worker {
     pub device: Device,
     /// The ledger.
     pub memory: Memory,
+    /// The records of the client and the mount.
+    pub log: Arc<RecordLog>,
     /// The number of earlier workers.
     pub generation: u64,
     /// `None` for the worker that has to mount.
@@ -97,7 +96,8 @@ struct Keeper {
 pub fn fork_workers(point: &MountPoint, command: &mut MountCommand) -> anyhow::Result<Worker> {
     let (to_keeper, from_worker) = UnixDatagram::pair().context("cannot create a socket pair")?;
     from_worker.set_nonblocking(true)?;
-    let next = Worker { device: Device::open()?, memory: Memory::new()?, generation: 0, handover: None, to_keeper };
+    let (memory, log) = (Memory::new()?, Arc::new(RecordLog::new()?));
+    let next = Worker { device: Device::open()?, memory, log, generation: 0, handover: None, to_keeper };
     let signals = queue_signals().context("cannot watch for signals")?;
     let mut keeper = Keeper { next, point: point.clone(), from_worker, signals, is_ending: false };
     let Some(mut worker) = fork().context("cannot start the serving process")? else { return Ok(keeper.next) };
@@ -107,7 +107,8 @@ pub fn fork_workers(point: &MountPoint, command: &mut MountCommand) -> anyhow::R
     loop {
         let (started, status) = (Instant::now(), keeper.wait_for(worker));
         let has_crashed = status.code().is_none_or(|code| code == EXIT_CRASHED);
-        if !has_crashed || keeper.handover().is_none() || keeper.next.device.is_unmounted() {
+        let can_restart = keeper.handover().is_some() && !keeper.next.log.has_overflowed();
+        if !has_crashed || !can_restart || keeper.next.device.is_unmounted() {
             end_like(status);
         }
         tracing::warn!("the serving process {} has died ({status}); starting another", worker.as_raw_nonzero());

@@ -25,7 +25,7 @@ const NO_INODE: u64 = 0;
 /// The kernel needs more than this for each inode, so the machine's memory limits the number of records.
 const KERNEL_BYTES_PER_INODE: usize = 512;
 /// Memory is returned in steps of this many words. That is a multiple of every page size.
-const STEP_WORDS: usize = 1 << 15;
+pub const STEP_WORDS: usize = 1 << 15;
 
 /// With strict overcommit, anonymous memory is charged in full, and a file page by page. `None` if `ulimit -f` forbids the file.
 fn sparse_file(bytes: u64) -> Option<OwnedFd> {
@@ -60,6 +60,11 @@ impl Memory {
         }
     }
 
+    /// All of it, for another layout. Each half begins at a page boundary.
+    pub fn words(self) -> &'static [AtomicU64] {
+        self.0
+    }
+
     fn count(self) -> usize {
         self.0[COUNT].load(Acquire) as usize
     }
@@ -73,13 +78,13 @@ impl Memory {
         let [ino, high, low, lookups, rest] = std::array::from_fn(|index| words[index].load(Acquire));
         let gfid = Gfid((u128::from(high) << 64 | u128::from(low)).to_be_bytes());
         let object = ObjectRef { gfid, home: SetId(rest as u16) };
-        Some(InodeRecord { ino, object, lookups, opens: (rest >> 32) as u32, marks: (rest >> 16) as u8 })
+        Some(InodeRecord { ino, object, lookups, marks: (rest >> 16) as u8 })
     }
 
     /// Stores the inode number last.
-    fn write(self, slot: usize, InodeRecord { ino, object, lookups, opens, marks }: InodeRecord) {
+    fn write(self, slot: usize, InodeRecord { ino, object, lookups, marks }: InodeRecord) {
         let gfid = u128::from_be_bytes(object.gfid.0);
-        let rest = u64::from(opens) << 32 | u64::from(marks) << 16 | u64::from(object.home.0);
+        let rest = u64::from(marks) << 16 | u64::from(object.home.0);
         let values = [ino, (gfid >> 64) as u64, gfid as u64, lookups, rest];
         self.slot(slot)
             .unwrap_or_default()
@@ -102,10 +107,14 @@ impl Memory {
     }
 
     /// Frees the pages well behind the last record.
-    #[allow(unsafe_code)]
     fn trim(self) {
-        let used = (HEADER_WORDS + self.count() * RECORD_WORDS).next_multiple_of(STEP_WORDS);
-        if let Some(unused) = self.0.get(used..) {
+        self.free((HEADER_WORDS + self.count() * RECORD_WORDS).next_multiple_of(STEP_WORDS)..self.0.len());
+    }
+
+    /// Frees a range of words that consists of whole pages.
+    #[allow(unsafe_code)]
+    pub fn free(self, words: std::ops::Range<usize>) {
+        if let Some(unused) = self.0.get(words) {
             // SAFETY: the range is inside the mapping, and its words read as zeros afterwards.
             unsafe { rustix::mm::madvise(unused.as_ptr().cast_mut().cast(), size_of_val(unused), Advice::LinuxRemove) }
                 .ok();
@@ -133,7 +142,7 @@ impl SharedLedger {
             }
         }
         let had_backlog = memory.0[BACKLOG].load(Acquire) != 0;
-        (SharedLedger { memory, slots }, Inheritance { generation, inodes, had_backlog })
+        (SharedLedger { memory, slots }, Inheritance { generation, inodes, had_backlog, ..Inheritance::default() })
     }
 }
 
@@ -172,7 +181,7 @@ mod tests {
 
     fn record(ino: u64) -> InodeRecord {
         let object = ObjectRef { gfid: Gfid((u128::from(ino) << 70 | 5).to_be_bytes()), home: SetId(u16::MAX) };
-        InodeRecord { ino, object, lookups: ino + 1, opens: u32::MAX - 1, marks: 9 }
+        InodeRecord { ino, object, lookups: ino + 1, marks: 9 }
     }
 
     fn inherited(memory: Memory) -> Vec<InodeRecord> {

@@ -16,6 +16,7 @@ mod mount_options;
 mod namespace;
 mod reach;
 mod readahead;
+mod record_log;
 mod restart;
 mod shifts;
 mod unmount_helper;

@@ -2,24 +2,24 @@
 
 use crate::cli::MountPlan;
 use crate::device::{Device, Watched};
-use crate::keeper::Handover;
-use crate::reach::{self, Connected};
+use crate::reach::Failure;
 use anyhow::Context as _;
-use brickfs_client::volume::Volume;
-use brickfs_mount::{Host, Inheritance, Lane};
+use brickfs_client::volume::{ConnectError, Volume};
+use brickfs_mount::{Fs, Host, Inheritance, Lane};
 use std::io::{PipeReader, Read as _, Write as _};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// First and longest pause between attempts.
-const PAUSE_FIRST: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const PAUSE_FIRST: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Starts to drop the pages of the files that were open. That must not wait for a server, because their locks end even if none
+/// Starts to drop the stale pages of open files. That must not wait for a server, because their locks end even if none
 /// answers. The mount drops them again afterwards, which tells it that a drop may have run beside its own writes.
 pub fn drop_old_pages(device: &Device, inheritance: &Inheritance, host: &impl Host) -> anyhow::Result<()> {
     let device = device.try_clone()?;
-    let open: Vec<u64> = inheritance.inodes.iter().filter(|inode| inode.opens > 0).map(|inode| inode.ino).collect();
+    let open = inheritance.stale_inodes();
     let dropping = std::thread::Builder::new()
         .name("brickfs-restart".into())
         .spawn(move || open.into_iter().for_each(|ino| device.drop_pages(ino)))
@@ -28,9 +28,26 @@ pub fn drop_old_pages(device: &Device, inheritance: &Inheritance, host: &impl Ho
     Ok(())
 }
 
-/// Tries until the volume answers, because giving up would break every bind mount for good. Requests fail meanwhile after
+/// Releases the files that were closed while requests were refused.
+pub fn apply_releases(device: &Device, fs: &Arc<Fs>, volume: &Volume) {
+    for (ino, handle) in device.take_releases() {
+        let fs = fs.clone();
+        brickfs_mount::spawn(async move { fs.release(ino, handle).await });
+    }
+    volume.drive();
+}
+
+/// The outcome of an attempt, or `None` while it lasts.
+type Attempt<T> = Option<Result<T, ConnectError>>;
+
+/// Tries until `attempt` succeeds, because giving up would break every bind mount for good. Requests fail meanwhile after
 /// the plan's timeout, and while the volume is refused. If the mount is unmounted, the process exits with `exit_code`.
-pub fn reconnect(plan: &MountPlan, handover: &Handover, device: &Device, exit_code: u8) -> anyhow::Result<Volume> {
+pub fn persist<T>(
+    plan: &MountPlan,
+    device: &Device,
+    exit_code: u8,
+    attempt: impl FnMut() -> Attempt<T>,
+) -> anyhow::Result<T> {
     let (device, (news, mut reporter)) = (device.try_clone()?, std::io::pipe()?);
     let watch = || {
         if stand_in(&device, &news, plan.timeout) == Watched::Unmounted {
@@ -40,9 +57,9 @@ pub fn reconnect(plan: &MountPlan, handover: &Handover, device: &Device, exit_co
     };
     std::thread::scope(|scope| {
         std::thread::Builder::new().spawn_scoped(scope, watch).context("cannot start a thread")?;
-        let volume = connect(plan, handover, |is_refused| reporter.write_all(&[is_refused.into()]).unwrap_or(()));
+        let result = repeat(attempt, |is_refused| reporter.write_all(&[is_refused.into()]).unwrap_or(()));
         drop(reporter);
-        Ok(volume)
+        Ok(result)
     })
 }
 
@@ -64,19 +81,17 @@ fn stand_in(device: &Device, mut news: &PipeReader, timeout: Option<Duration>) -
 }
 
 /// After each failed attempt, `report` hears whether it was refused, which means that waiting alone will not help.
-fn connect(plan: &MountPlan, handover: &Handover, mut report: impl FnMut(bool)) -> Volume {
-    let volume = if plan.volume.is_empty() { &handover.volume_name } else { &plan.volume };
-    let plan = MountPlan { volume: volume.clone(), ..plan.clone() };
-    let (mut pause, mut logged) = (PAUSE_FIRST, None::<(Instant, bool)>);
+fn repeat<T>(mut attempt: impl FnMut() -> Attempt<T>, mut report: impl FnMut(bool)) -> T {
+    let (mut pause, mut logged) = (Duration::ZERO, None::<(Instant, bool)>);
     loop {
-        let (reason, is_refused) = match reach::connect(&plan) {
-            Ok(Connected { volume, .. }) if volume.map().id.to_string() == handover.volume_id => return volume,
-            Ok(other) => {
-                other.volume.shutdown();
-                (format!("'{}' is now another volume than the one that was mounted", plan.volume), true)
-            }
-            Err(failure) => (format!("{:#}", failure.error), !failure.is_temporary && !failure.is_outage),
+        std::thread::sleep(pause);
+        pause = (pause * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
+        let failure = match attempt() {
+            Some(Ok(result)) => return result,
+            Some(Err(error)) => Failure::from(anyhow::Error::from(error)),
+            None => continue,
         };
+        let (reason, is_refused) = (format!("{:#}", failure.error), !failure.is_temporary && !failure.is_outage);
         report(is_refused);
         if logged.is_none_or(|(at, was_refused)| at.elapsed() >= LOG_INTERVAL || was_refused != is_refused) {
             match is_refused {
@@ -85,7 +100,5 @@ fn connect(plan: &MountPlan, handover: &Handover, mut report: impl FnMut(bool)) 
             }
             logged = Some((Instant::now(), is_refused));
         }
-        std::thread::sleep(pause);
-        pause = (pause * 2).min(PAUSE_MAX);
     }
 }

@@ -2,8 +2,10 @@
 //!
 //! The kernel keeps using the inode numbers that it was given, for working directories and bind mounts among others. So the
 //! mount copies its inode table to a `Ledger`, always before it answers. A crash in between leaves a count too high, which
-//! only keeps a record for longer. Descriptors, locks and queued changes are not saved: they fail, or are reported as lost.
+//! only keeps a record for longer. There may be millions of inodes, so the ledger has records of a fixed size. Descriptors,
+//! locks and unsynced changes go to the client's `Records`. Queued changes are not saved, and are reported as lost.
 
+use brickfs_client::records::Records;
 use brickfs_common::fop::ObjectRef;
 
 /// Storage that outlives the mount's process. It is called under the mount's lock, so it must not block.
@@ -25,8 +27,6 @@ pub struct InodeRecord {
     pub object: ObjectRef,
     /// The lookups that the kernel has not forgotten.
     pub lookups: u64,
-    /// The number of its open files, including those of earlier processes.
-    pub opens: u32,
     /// Bits that say whether changes are queued or lost. Only the mount interprets them.
     pub marks: u8,
 }
@@ -40,10 +40,14 @@ pub struct Inheritance {
     pub inodes: Vec<InodeRecord>,
     /// With `-o writeback`: changes were queued, or some had failed.
     pub had_backlog: bool,
+    /// Everything else.
+    pub records: Records,
 }
 
 /// The bits of `InodeRecord::marks`.
 pub(crate) mod marks {
+    /// Failed descriptors could change its pages, so lookups give its object another inode.
+    pub const RETIRED: u8 = 128;
     /// A program was told that a write has succeeded, and the servers may not have it yet.
     pub const QUEUED: u8 = 1;
     /// Such a write has died with its process, and no fsync has reported that.

@@ -343,6 +343,7 @@ impl Filesystem for Mount {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        self.fs.note_released(fh.0);
         // Nobody waits for it: the kernel sends it in the background.
         reply.ok();
         self.run(drop, async move |fs| {
@@ -367,11 +368,13 @@ impl Filesystem for Mount {
         self.shifts.end_request();
     }
 
-    fn readdir(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+    fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
+        self.fs.restore_dir(ino.0, fh.0);
         self.list(req, fh, (offset, false), Box::new(replies::Names(reply)));
     }
 
-    fn readdirplus(&self, req: &Request, _ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+    fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
+        self.fs.restore_dir(ino.0, fh.0);
         self.list(req, fh, (offset, true), Box::new(replies::NamesPlus(reply)));
     }
 
@@ -481,7 +484,7 @@ impl Filesystem for Mount {
             Err(errno) => reply.error(fuse_errno(errno)),
         };
         self.run(answer, async move |fs| match (fs.is_inherited(fh.0), is_flush) {
-            // Unlike EIO, this tells brickctl that the descriptor will never work again.
+            // Unlike EIO, this tells brickctl that the mount has restarted.
             (true, _) => Err(Errno(libc::ECONNABORTED)),
             (false, true) => fs.flush_and_count_losses(caller).await,
             (false, false) => Err(Errno(libc::ENOTTY)),

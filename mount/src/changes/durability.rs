@@ -6,6 +6,7 @@
 //! counts. It counts from the sending of the change, because a resent one may be answered from a log record that has
 //! reached the disk without it.
 
+use brickfs_client::records::{self, Records};
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::{Gfid, SetId};
 use std::collections::HashMap;
@@ -30,6 +31,8 @@ struct Unsynced {
     session: u64,
     /// The number of the newest.
     newest: u64,
+    /// Its position among the changes in its table. Unlike `newest`, it keeps counting after a restart.
+    position: u64,
     /// The open descriptors through which they came.
     writers: Vec<u64>,
     /// The set that answered last, and `History::losses` at that time.
@@ -38,19 +41,48 @@ struct Unsynced {
 
 /// At most `MAX` objects. When it is full it forgets the older half, for which the servers' flushes have had the most time.
 #[derive(Default)]
-struct Table<const MAX: usize>(HashMap<Gfid, Unsynced>);
+struct Table<const MAX: usize> {
+    objects: HashMap<Gfid, Unsynced>,
+    last_position: u64,
+    saved_in: Option<(Records, records::Table)>,
+}
+
+/// The `position`, `loss` and `home` of an `Unsynced`.
+type Saved = (u64, u64, Option<(SetId, u64)>);
 
 impl<const MAX: usize> Table<MAX> {
     /// Adds a change. `loss` and `session` count only for an object's first one.
     fn add(&mut self, gfid: Gfid, number: u64, (loss, session): (u64, u64)) -> &mut Unsynced {
-        if self.0.len() >= MAX && !self.0.contains_key(&gfid) {
-            let mut numbers: Vec<u64> = self.0.values().map(|object| object.newest).collect();
-            let median = *numbers.select_nth_unstable(MAX / 2).1;
-            self.0.retain(|_, object| object.newest >= median);
+        if self.objects.len() >= MAX && !self.objects.contains_key(&gfid) {
+            let mut all: Vec<(u64, Gfid)> = self.objects.iter().map(|(gfid, it)| (it.position, *gfid)).collect();
+            all.select_nth_unstable(MAX / 2);
+            for (_, old) in &all[..MAX / 2] {
+                self.objects.remove(old);
+                self.save(*old);
+            }
         }
-        let object = self.0.entry(gfid).or_insert_with(|| Unsynced { loss, session, ..Unsynced::default() });
-        object.newest = object.newest.max(number);
+        self.last_position += 1;
+        let object = self.objects.entry(gfid).or_insert_with(|| Unsynced { loss, session, ..Unsynced::default() });
+        (object.newest, object.position) = (object.newest.max(number), self.last_position);
         object
+    }
+
+    /// Saves an object's entry, or that it has none.
+    fn save(&self, gfid: Gfid) {
+        let Some((records, table)) = &self.saved_in else { return };
+        match self.objects.get(&gfid) {
+            Some(object) => records.put::<Saved>(table.key(gfid, 0), (object.position, object.loss, object.home)),
+            None => records.remove(table.key(gfid, 0)),
+        }
+    }
+
+    /// No session of this process has confirmed the restored objects, so all are in doubt.
+    fn restore(&mut self, records: &Records, table: records::Table) {
+        for (key, (position, loss, home)) in records.load::<Saved>(table) {
+            self.objects.insert(key.gfid, Unsynced { position, loss, home, session: u64::MAX, ..Unsynced::default() });
+            self.last_position = self.last_position.max(position);
+        }
+        self.saved_in = Some((records.clone(), table));
     }
 }
 
@@ -81,6 +113,17 @@ pub struct Durability {
 }
 
 impl Durability {
+    /// Takes over the unsynced changes of earlier processes, and saves later ones.
+    pub fn restore(&mut self, records: &Records) {
+        self.files.restore(records, records::Table::UnsyncedFiles);
+        self.directories.restore(records, records::Table::UnsyncedDirectories);
+    }
+
+    /// To be called after `acknowledged`, `heard` and `synced`, once the loss that they may have found is saved.
+    pub fn save_file(&self, gfid: Gfid) {
+        self.files.save(gfid);
+    }
+
     /// A change is about to be sent. Returns the file to pass to `acknowledged`, if the change leaves data unsynced.
     pub fn sent(&mut self, fop: &Fop, number: u64, History { session, losses }: History) -> Option<Gfid> {
         if self.sent == self.flushed {
@@ -98,6 +141,7 @@ impl Durability {
         };
         for directory in directories {
             self.directories.add(directory.gfid, number, (losses, session));
+            self.directories.save(directory.gfid);
         }
         None
     }
@@ -124,9 +168,9 @@ impl Durability {
 
     /// Another request for a file has succeeded.
     pub fn heard(&mut self, gfid: Gfid, reply: &FopReply, history: History) -> Option<Vec<u64>> {
-        let file = self.files.0.get_mut(&gfid)?;
+        let file = self.files.objects.get_mut(&gfid)?;
         if file.is_lost(reply, history.losses) {
-            return self.files.0.remove(&gfid).map(|file| file.writers);
+            return self.files.objects.remove(&gfid).map(|file| file.writers);
         }
         (file.loss, file.session) = (reply.loss, history.session);
         None
@@ -134,21 +178,21 @@ impl Durability {
 
     /// An fsync of the changes up to the number `newest` has its reply.
     pub fn synced(&mut self, gfid: Gfid, newest: u64, reply: &FopReply, losses: u64) -> Option<Vec<u64>> {
-        let file = self.files.0.get(&gfid).filter(|_| reply.result.is_ok())?;
+        let file = self.files.objects.get(&gfid).filter(|_| reply.result.is_ok())?;
         let (session, is_covered) = (file.session, file.newest <= newest);
         let lost = self.heard(gfid, reply, History { session, losses });
         if is_covered {
-            self.files.0.remove(&gfid);
+            self.files.objects.remove(&gfid);
         }
         lost
     }
 
     pub fn is_file_in_doubt(&self, gfid: Gfid, session: u64) -> bool {
-        self.files.0.get(&gfid).is_some_and(|file| file.session != session)
+        self.files.objects.get(&gfid).is_some_and(|file| file.session != session)
     }
 
     pub fn forget_writer(&mut self, gfid: Gfid, handle: u64) {
-        if let Some(file) = self.files.0.get_mut(&gfid) {
+        if let Some(file) = self.files.objects.get_mut(&gfid) {
             file.writers.retain(|writer| *writer != handle);
             // Most files here are closed, and their lists then take no memory.
             file.writers.shrink_to_fit();
@@ -156,17 +200,19 @@ impl Durability {
     }
 
     pub fn file_count(&self) -> usize {
-        self.files.0.len()
+        self.files.objects.len()
     }
 
     /// The session of a directory's oldest unsynced change.
     pub fn directory_session(&self, gfid: Gfid) -> Option<u64> {
-        self.directories.0.get(&gfid).map(|directory| directory.session)
+        self.directories.objects.get(&gfid).map(|directory| directory.session)
     }
 
     /// A directory is synced, and the kernel has allowed no change of it meanwhile. Returns false if changes may be lost.
     pub fn directory_synced(&mut self, gfid: Gfid, losses: Option<u64>) -> bool {
-        self.directories.0.remove(&gfid).zip(losses).is_none_or(|(directory, losses)| directory.loss == losses)
+        let unsynced = self.directories.objects.remove(&gfid);
+        self.directories.save(gfid);
+        unsynced.zip(losses).is_none_or(|(directory, losses)| directory.loss == losses)
     }
 
     /// Counts a change that another process has made.

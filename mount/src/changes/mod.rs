@@ -27,6 +27,8 @@ use crate::tables::Tables;
 use crate::tables::private::PrivateTrees;
 use backlog::{Backlog, Event};
 pub use backlog::{Entry, Guard, Place};
+use brickfs_client::mistakes::Mistake;
+use brickfs_client::records::Records;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Action, Change, Piece, PieceId, Range, Setting, Waiter, Write, WriteQueues};
 use brickfs_common::errno::Errno;
@@ -416,6 +418,19 @@ impl<W> Changes<W> {
         self.reports.lose_locks(file);
     }
 
+    /// The same for one descriptor.
+    pub fn fail_descriptor(&mut self, handle: u64) {
+        self.reports.fail_descriptor(handle);
+    }
+
+    /// Takes over the unsynced changes and unreported losses of earlier processes, and saves later ones.
+    pub fn restore(&mut self, records: &Records) {
+        if !Mistake::RestartForgetsUnsynced.is_planted() {
+            self.durability.restore(records);
+        }
+        self.reports.restore(records);
+    }
+
     /// An earlier process has died with its queues and its unreported errors. The next syncfs flushes the volume and fails.
     pub fn inherit(&mut self, had_backlog: bool) {
         self.durability.assume_unflushed();
@@ -536,7 +551,9 @@ impl<W> Changes<W> {
     }
 
     fn report_loss(&mut self, file: Gfid, writers: Option<Vec<u64>>) -> Option<Gfid> {
-        self.reports.lose_changes(file, &writers?);
+        writers.iter().for_each(|writers| self.reports.lose_changes(file, writers));
+        self.durability.save_file(file);
+        writers?;
         tracing::error!(gfid = %file, "this file's servers lost power: data that was not synced may be lost");
         Some(file)
     }

@@ -8,9 +8,10 @@
 //! | a file's changes are lost | an fsync of each open descriptor, a close of one that wrote, or else a later descriptor's fsync |
 //! | any change is lost | syncfs |
 //! | a file's locks are lost | all I/O through its open descriptors |
-//! | the mount's process dies | all I/O through earlier descriptors, syncfs, and the calls in `state::restart` |
+//! | the mount's process dies | all I/O through earlier descriptors for writing, syncfs, and the calls in `state::restart` |
 
 use brickfs_client::mistakes::Mistake;
+use brickfs_client::records::{Records, Table};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use std::collections::{HashMap, HashSet};
@@ -30,6 +31,7 @@ struct Descriptor {
 /// See the module.
 #[derive(Default)]
 pub struct Reports {
+    records: Records,
     descriptors: HashMap<u64, Descriptor>,
     /// The files whose loss no fsync has reported.
     unreported: HashSet<Gfid>,
@@ -44,16 +46,34 @@ fn fail_if(is_failed: bool) -> Result<(), Errno> {
 }
 
 impl Reports {
+    /// Takes over the losses that earlier processes have not reported, and saves later ones.
+    pub fn restore(&mut self, records: &Records) {
+        self.unreported.extend(records.keys(Table::UnreportedLosses).into_iter().map(|key| key.gfid));
+        self.records = records.clone();
+    }
+
     pub fn open(&mut self, handle: u64, file: Gfid) {
         self.descriptors.insert(handle, Descriptor { file, has_lost_locks: false, loss: None, late_error: None });
     }
 
     pub fn release(&mut self, handle: u64) {
-        self.descriptors.remove(&handle);
+        if let Some(descriptor) = self.descriptors.remove(&handle).filter(|it| it.has_lost_locks) {
+            self.records.remove(Table::FailedDescriptors.key(descriptor.file, handle));
+        }
     }
 
     pub fn lose_locks(&mut self, file: Gfid) {
-        self.descriptors.values_mut().filter(|it| it.file == file).for_each(|it| it.has_lost_locks = true);
+        let handles: Vec<u64> =
+            self.descriptors.iter().filter(|(_, it)| it.file == file).map(|(handle, _)| *handle).collect();
+        handles.into_iter().for_each(|handle| self.fail_descriptor(handle));
+    }
+
+    /// Fails all later I/O through a descriptor, also after a restart.
+    pub fn fail_descriptor(&mut self, handle: u64) {
+        if let Some(descriptor) = self.descriptors.get_mut(&handle) {
+            descriptor.has_lost_locks = true;
+            self.records.put(Table::FailedDescriptors.key(descriptor.file, handle), ());
+        }
     }
 
     pub fn check_descriptor(&self, handle: u64) -> Result<(), Errno> {
@@ -85,13 +105,18 @@ impl Reports {
         }
         if self.unreported.len() < UNREPORTED_MAX {
             self.unreported.insert(file);
+            self.records.put(Table::UnreportedLosses.key(file, 0), ());
         }
     }
 
     /// The result of an fsync that the servers have completed.
     pub fn end_fsync(&mut self, file: Gfid, handle: u64) -> Result<(), Errno> {
         let own = self.descriptors.get_mut(&handle).and_then(|it| it.loss.take());
-        fail_if(self.unreported.remove(&file) | own.is_some())
+        let was_unreported = self.unreported.remove(&file);
+        if was_unreported {
+            self.records.remove(Table::UnreportedLosses.key(file, 0));
+        }
+        fail_if(was_unreported || own.is_some())
     }
 
     pub fn end_close(&self, handle: u64) -> Result<(), Errno> {

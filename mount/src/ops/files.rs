@@ -25,6 +25,7 @@ impl Fs {
     pub async fn open(self: &Arc<Self>, caller: Caller, ino: u64, flags: i32) -> Result<Opened, Errno> {
         let object = self.with(|state| {
             let object = state.object(ino)?;
+            state.reinstate(ino)?;
             state.tables.opens(&object.gfid);
             state.opens_for_reading = is_for_reading(flags);
             Ok::<_, Errno>(object)
@@ -178,7 +179,10 @@ impl Fs {
     /// A process closes a descriptor. This waits for the file's writes, releases the process's locks, and returns the
     /// descriptor's error.
     pub async fn flush(self: &Arc<Self>, caller: Caller, (ino, handle): (u64, u64), owner: u64) -> Result<(), Errno> {
-        if self.is_inherited(handle) {
+        if self.with(|state| state.is_broken(handle)) {
+            if let Ok(object) = self.object(ino) {
+                self.release_locks(caller, (ino, object), owner).await;
+            }
             return Err(Errno::EIO);
         }
         let file = self.with(|state| {
@@ -217,10 +221,13 @@ impl Fs {
 
     /// The last close of a descriptor. No program waits for it.
     pub async fn release(self: &Arc<Self>, ino: u64, handle: u64) {
-        self.with(|state| state.note_used(ino, handle));
+        self.with(|state| {
+            state.note_released(handle);
+            state.note_used(ino, handle);
+        });
         self.barrier(Caller::default(), Operation::Close(ino)).await.ok();
         self.with(|state| {
-            super::locks::release_remaining(state, ino, handle);
+            super::locks::release_remaining(state, handle);
             state.remove_descriptor(ino, handle);
         });
     }

@@ -18,6 +18,11 @@ impl Fs {
         self.with(|state| state.open_dir(ino))
     }
 
+    /// Prepares a directory for `list`, if an earlier process has opened it. The kernel's offset says where it continues.
+    pub fn restore_dir(self: &Arc<Self>, ino: u64, handle: u64) {
+        self.with(|state| state.restore_dir(ino, handle));
+    }
+
     /// Closes a directory.
     pub fn release_dir(self: &Arc<Self>, handle: u64) {
         self.with(|state| state.close_dir(handle));

@@ -17,7 +17,7 @@ use brickfs_client::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
-use brickfs_common::locks::{HeldLock, LockRange};
+use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -26,11 +26,26 @@ fn unlock_all(object: ObjectRef, owner: u64) -> Fop {
 }
 
 /// Releases the locks that are left at the last close of a descriptor, without waiting.
-pub fn release_remaining(state: &mut State, ino: u64, handle: u64) {
+pub fn release_remaining(state: &mut State, handle: u64) {
     let Ok(file) = state.file(handle) else { return };
-    for owner in state.lock_owners.take(ino, Some(handle)) {
+    // The next lock comes through this inode, even if the descriptor has a retired one.
+    let ino = state.tables.ino(&file.object.gfid);
+    for owner in state.lock_owners.take(file.object.gfid, Some(handle)) {
         drop(state.call_from(Origin::Unlock { ino, owner }, None, Caller::default(), unlock_all(file.object, owner)));
     }
+}
+
+/// The file on which a lock may be taken.
+fn file_to_lock(state: &mut State, Locking { ino, handle, range, waits, .. }: Locking) -> Result<ObjectRef, Errno> {
+    let object = state.usable_file(handle)?.object;
+    if state.is_retired(ino) {
+        return Err(Errno::EIO);
+    }
+    if state.refuses_range(object.gfid, range) {
+        // A program that had waited would go on to trust the shared memory.
+        return Err(if waits { Errno::ENOLCK } else { Errno::EAGAIN });
+    }
+    Ok(object)
 }
 
 impl Fs {
@@ -38,21 +53,26 @@ impl Fs {
     pub async fn set_lock(self: &Arc<Self>, caller: Caller, locking: Locking) -> Result<(), Errno> {
         let Locking { ino, handle, owner, range, kind, pid, waits } = locking;
         self.barrier(caller, Operation::UseLockOwner(ino, owner)).await?;
-        let object = match self.with(|state| state.usable_file(handle)) {
+        let find = |state: &mut State| match kind {
+            Some(_) => file_to_lock(state, locking),
+            None if state.is_inherited(handle) => state.object(ino),
+            None => state.usable_file(handle).map(|file| file.object),
+        };
+        let object = match self.with(find) {
             // Its locks are lost, so there is nothing to release.
             Err(Errno::EIO) if kind.is_none() => return Ok(()),
-            file => file?.object,
+            object => object?,
         };
         match kind {
             // Before the owner is recorded, whose close would wait to release the lock.
             Some(_) if self.backend.is_read_without_lease() => return Err(Errno::ENOLCK),
-            Some(_) => self.with(|state| state.lock_owners.add(ino, owner, handle)),
-            None if !self.with(|state| state.lock_owners.contains(ino, owner)) => return Ok(()),
+            Some(_) => self.with(|state| state.lock_owners.add(object.gfid, owner, handle)),
+            None if !self.with(|state| state.may_unlock((ino, object.gfid), owner)) => return Ok(()),
             None => {}
         }
         self.barrier(caller, Operation::Lock(ino, kind)).await?;
         if kind.is_none() && range == LockRange::ALL {
-            self.with(|state| state.lock_owners.remove(ino, owner));
+            self.with(|state| state.lock_owners.remove(object.gfid, owner));
         }
         let answered = self.call(caller, Fop::Lock { object, owner, range, kind, pid, waits }).await?;
         if kind.is_some() && answered.reply.result.is_ok() {
@@ -82,7 +102,7 @@ impl Fs {
         let (heard, expired) = self.with(|state| {
             let now = state.now();
             // Another thread of the process may have released all its locks meanwhile.
-            state.lock_owners.add(ino, owner, handle);
+            state.lock_owners.add(object.gfid, owner, handle);
             state.vouched.granted(object.home, granted.asked.at, now);
             state.tables.expire_attributes(ino);
             let others = state.tables.locked(ino, now);
@@ -122,6 +142,9 @@ impl Fs {
     pub async fn test_lock(self: &Arc<Self>, caller: Caller, locking: Locking) -> Result<Option<HeldLock>, Errno> {
         let Locking { handle, owner, range, kind, .. } = locking;
         let (object, kind) = (self.with(|state| state.usable_file(handle))?.object, kind.ok_or(Errno::EINVAL)?);
+        if self.with(|state| state.refuses_range(object.gfid, range)) {
+            return Ok(Some(HeldLock { range: LockRange::ALL, kind: LockKind::Exclusive, pid: 0 }));
+        }
         match self.call(caller, Fop::TestLock { object, owner, range, kind }).await?.reply.result? {
             Answer::InTheWay(lock) => Ok(lock),
             Answer::Done => Ok(None),
@@ -131,9 +154,15 @@ impl Fs {
 
     /// Releases the locks of a process that has closed a descriptor of the file.
     pub(super) async fn release_locks(self: &Arc<Self>, caller: Caller, (ino, object): (u64, ObjectRef), owner: u64) {
-        if self.with(|state| state.lock_owners.remove(ino, owner)) {
+        let file = object.gfid;
+        let is_broken = |state: &State| state.lock_owners.handle_of(file, owner).is_some_and(|it| state.is_broken(it));
+        // The owner of a broken descriptor stays until the server has answered, for `State::refuses_range`.
+        if self.with(|state| {
+            state.may_unlock((ino, file), owner) && (is_broken(&*state) || state.lock_owners.remove(file, owner))
+        }) {
             // An error means that the server or the lease is gone, and the locks with it.
             self.call(caller.unattended(), unlock_all(object, owner)).await.ok();
+            self.with(|state| is_broken(&*state) && state.lock_owners.remove(file, owner));
         }
     }
 
@@ -143,8 +172,8 @@ impl Fs {
         let lease = self.backend.lease();
         for (set, due) in self.with(|state| state.vouched.take_due(now, lease)) {
             let to_ask = self.with(|state| {
-                let locked =
-                    state.lock_owners.inodes().into_iter().filter_map(|ino| Some((ino, state.tables.object(ino)?)));
+                let inodes = state.lock_owners.files().into_iter().map(|file| state.tables.ino(&file));
+                let locked = inodes.filter_map(|ino| Some((ino, state.tables.object(ino)?)));
                 let locked: Vec<(u64, ObjectRef)> = locked.filter(|(_, object)| object.home == set).collect();
                 match (due, &locked[..]) {
                     (_, []) => state.vouched.forget(set),
@@ -172,7 +201,7 @@ impl Fs {
             for object in objects {
                 let ino = state.tables.ino(&object.gfid);
                 state.changes.lose_locks(object.gfid);
-                state.lock_owners.take(ino, None);
+                state.lock_owners.take(object.gfid, None);
                 state.invalidate(ino);
             }
         });

@@ -17,8 +17,10 @@ impl Fs {
         (ino, handle): (u64, u64),
         data_only: bool,
     ) -> Result<(), Errno> {
-        let (file, point) =
-            self.with(|state| (state.file(handle), state.changes.begin_fsync(self.backend.asked_again())));
+        let (file, point) = self.with(|state| {
+            let file = if state.is_broken(handle) { Err(Errno::EIO) } else { state.file(handle) };
+            (file, state.changes.begin_fsync(self.backend.asked_again()))
+        });
         // An earlier process's descriptor reports the loss, so that a later one need not.
         let object = file.inspect_err(|_| _ = self.with(|state| state.report_inherited_loss(ino)))?.object;
         self.barrier(caller, Operation::Fsync(ino)).await?;

@@ -4,6 +4,8 @@ use crate::changes::Operation;
 use crate::fs::Fs;
 use crate::ledger::{Inheritance, Ledger};
 use crate::tables::pins;
+use brickfs_client::records::Reclaims;
+use brickfs_client::task::spawn;
 use brickfs_client::volume::Caller;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
@@ -24,14 +26,19 @@ impl Fs {
     }
 
     /// Continues what earlier processes have left in a ledger, and keeps that up to date. To be called after the options
-    /// are set, and before the kernel's first request.
-    pub fn inherit(self: &Arc<Self>, ledger: Box<dyn Ledger>, inheritance: Inheritance) {
-        self.with(|state| state.inherit(ledger, inheritance));
+    /// are set, and before the kernel's first request. The result is for `Volume::resume`.
+    pub fn inherit(self: &Arc<Self>, ledger: Box<dyn Ledger>, inheritance: Inheritance) -> Reclaims {
+        self.with(|state| state.inherit(ledger, inheritance))
     }
 
     /// Whether an earlier process has opened this file or directory.
     pub fn is_inherited(self: &Arc<Self>, handle: u64) -> bool {
         self.with(|state| state.is_inherited(handle))
+    }
+
+    /// Does the first step of `release` at once. If the process dies before it, its successor keeps the descriptor's locks.
+    pub fn note_released(self: &Arc<Self>, handle: u64) {
+        self.with(|state| state.note_released(handle));
     }
 
     /// Counts a lookup of an object that the kernel reaches by a file handle. Returns its inode number.
@@ -41,7 +48,12 @@ impl Fs {
 
     /// The kernel forgets `count` lookups of an inode.
     pub fn forget(self: &Arc<Self>, ino: u64, count: u64) {
-        if self.with(|state| state.forget(ino, count)) {
+        let (has_shrunk, leaked) = self.with(|state| (state.forget(ino, count), state.leaked_descriptors(ino)));
+        for handle in leaked {
+            let fs = self.clone();
+            spawn(async move { fs.release(ino, handle).await });
+        }
+        if has_shrunk {
             self.host.release_memory();
         }
     }

@@ -126,10 +126,13 @@ impl State {
     pub fn forget(&mut self, ino: u64, count: u64) -> bool {
         let (before, object) = (self.tables.capacity(), self.tables.object(ino));
         let has_lost_writes = self.tables.inodes().has_marks(ino, marks::LOST_WRITES);
+        let is_retired = self.is_retired(ino);
         self.tables.forget(ino, count);
         // The kernel is short of memory, or was told to drop its caches.
         if let Some(object) = object.filter(|_| self.tables.object(ino).is_none()) {
-            self.tables.cache().forget(object.gfid);
+            if !is_retired {
+                self.tables.cache().forget(object.gfid);
+            }
             if has_lost_writes {
                 self.changes.keep_unreported(object.gfid);
             }

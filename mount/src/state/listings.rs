@@ -50,9 +50,24 @@ pub struct Fill {
 }
 
 impl State {
-    pub fn open_dir(&mut self, ino: u64) -> Result<u64, Errno> {
+    fn new_dir(&self, ino: u64) -> Result<OpenDir, Errno> {
         let (object, stream) = (self.object(ino)?, DirStream::new(self.backend.set_count()));
-        Ok(self.dirs.open(OpenDir { ino, object, stream, uses_attrs: false, waiting: Vec::new(), is_filling: false }))
+        Ok(OpenDir { ino, object, stream, uses_attrs: false, waiting: Vec::new(), is_filling: false })
+    }
+
+    pub fn open_dir(&mut self, ino: u64) -> Result<u64, Errno> {
+        let dir = self.new_dir(ino)?;
+        Ok(self.dirs.open(dir))
+    }
+
+    /// See `Fs::restore_dir`.
+    pub fn restore_dir(&mut self, ino: u64, handle: u64) {
+        if self.dirs.is_inherited(handle)
+            && self.dirs.get(handle).is_none()
+            && let Ok(dir) = self.new_dir(ino)
+        {
+            self.dirs.restore(handle, dir);
+        }
     }
 
     pub fn close_dir(&mut self, handle: u64) {

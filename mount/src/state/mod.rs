@@ -2,6 +2,7 @@
 //! They record such work as effects, which `Fs` performs.
 
 mod entries;
+mod inherited;
 mod listings;
 mod moved_dirs;
 mod opens;
@@ -71,6 +72,7 @@ pub struct State {
     pub writeback: writeback::Writeback,
     dirs: Handles<listings::OpenDir>,
     moved_dirs: moved_dirs::MovedDirs,
+    inherited: inherited::Inherited,
     pages: pages::Pages,
     appends: Appends,
     contents: Contents,
@@ -99,6 +101,7 @@ impl State {
             writeback: writeback::Writeback::default(),
             dirs: Handles::default(),
             moved_dirs: moved_dirs::MovedDirs::default(),
+            inherited: inherited::Inherited::default(),
             pages: pages::Pages::new(consistency == Consistency::Gateway),
             appends: Appends::default(),
             contents: Contents::default(),

@@ -43,15 +43,14 @@ impl State {
         }
         let (handle, is_read_only) = (self.files.open(file), flags & libc::O_ACCMODE == libc::O_RDONLY);
         self.changes.open(handle, gfid);
-        let ino = self.tables.ino(&gfid);
-        self.tables.inodes().count_opens(ino, 1);
+        self.save_descriptor(handle, file, flags);
         let follows_appends = is_read_only && self.appends.is_open(&gfid);
         Opened { handle, file, is_read_only, keeps_pages: false, follows_appends }
     }
 
     /// Ends a descriptor whose writes are all answered.
     pub fn remove_descriptor(&mut self, ino: u64, handle: u64) {
-        self.tables.inodes().count_opens(ino, -1);
+        self.end_inherited(ino, handle);
         let Some(file) = self.files.close(handle) else { return };
         self.note_written(ino);
         let gfid = file.object.gfid;

@@ -119,6 +119,10 @@ impl Pages {
         Pages { filled: is_gateway.then(BTreeMap::new), ..Pages::default() }
     }
 
+    pub fn is_gateway(&self) -> bool {
+        self.filled.is_some()
+    }
+
     /// A descriptor that uses the page cache is opened. Returns whether it is the only one.
     pub fn opened(&mut self, gfid: Gfid, heard: Heard) -> bool {
         let file = self.cached.entry(gfid).or_insert_with(|| Cached::new(heard));

@@ -2,27 +2,32 @@
 
 use super::State;
 use crate::ledger::{Inheritance, InodeRecord, Ledger, marks};
+use brickfs_client::records::Reclaims;
 use brickfs_common::errno::Errno;
 
 impl State {
-    /// Takes over the inodes of the earlier processes, and keeps the ledger up to date from now on.
-    pub fn inherit(&mut self, ledger: Box<dyn Ledger>, Inheritance { generation, inodes, had_backlog }: Inheritance) {
+    /// Takes over the inodes and descriptors of the earlier processes, and keeps the ledger up to date from now on.
+    pub fn inherit(&mut self, ledger: Box<dyn Ledger>, inheritance: Inheritance) -> Reclaims {
+        inheritance.stale_inodes().into_iter().for_each(|ino| self.invalidate(ino));
+        let Inheritance { generation, inodes, had_backlog, records } = inheritance;
+        self.changes.restore(&records);
         self.files.start_generation(generation);
         self.dirs.start_generation(generation);
         if generation > 0 {
             self.changes.inherit(had_backlog);
         }
-        // Their descriptors could otherwise read cached pages for ever, although their locks and leases are gone.
-        inodes.iter().filter(|inode| inode.opens > 0).for_each(|inode| self.invalidate(inode.ino));
+        let retiring = self.inodes_to_retire(&records);
         let of_all = if had_backlog { marks::LOST_BACKLOG | marks::MAYBE_INCOMPLETE } else { 0 };
         let with_losses = |inode: InodeRecord| {
             let own = if inode.marks & marks::QUEUED != 0 { marks::LOST_WRITES } else { 0 };
-            InodeRecord { marks: inode.marks & !marks::QUEUED | own | of_all, ..inode }
+            let retired = if retiring.contains(&inode.ino) { marks::RETIRED } else { 0 };
+            InodeRecord { marks: inode.marks & !marks::QUEUED | own | of_all | retired, ..inode }
         };
         self.tables.inodes().inherit(ledger, inodes.into_iter().map(with_losses));
         if had_backlog {
             self.set_status();
         }
+        self.restore_descriptors(&records)
     }
 
     /// Whether an earlier process has opened this file or directory.
@@ -30,9 +35,10 @@ impl State {
         self.files.is_inherited(handle)
     }
 
-    /// EIO if a descriptor's locks are lost, or if its process is.
+    /// EIO if a descriptor's locks are lost, or if it has not survived a restart.
     pub fn check_descriptor(&self, handle: u64) -> Result<(), Errno> {
-        if self.is_inherited(handle) { Err(Errno::EIO) } else { self.changes.check_descriptor(handle) }
+        let is_unknown = self.is_inherited(handle) && self.files.get(handle).is_none();
+        if is_unknown { Err(Errno::EIO) } else { self.changes.check_descriptor(handle) }
     }
 
     /// Records that a crash would lose no write of a file, if that is so.

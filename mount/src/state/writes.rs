@@ -29,6 +29,7 @@ impl State {
         if is_writeback {
             // The pages differ from the file even if this write is refused.
             self.tables.changed(ino);
+            self.note_refused_pages(handle);
         }
         let file = self.usable_file(handle)?;
         if !is_writeback && self.backend.is_read_without_lease() {

@@ -83,6 +83,11 @@ impl<T> Handles<T> {
         self.next
     }
 
+    /// Adds one that an earlier process has opened.
+    pub fn restore(&mut self, number: u64, thing: T) {
+        self.open.insert(number, thing);
+    }
+
     /// The thing of a number.
     pub fn get(&self, number: u64) -> Option<&T> {
         self.open.get(&number)

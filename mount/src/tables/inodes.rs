@@ -5,11 +5,11 @@ use super::Asked;
 use super::cached::KernelSize;
 use super::names::DentryKey;
 use super::versions::CachedVersion;
-use crate::ledger::{InodeRecord, Ledger};
+use crate::ledger::{InodeRecord, Ledger, marks::RETIRED};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 /// The number of the mount's root.
 pub const ROOT_INO: u64 = 1;
@@ -22,7 +22,6 @@ pub struct Inode {
     pub object: ObjectRef,
     lookups: u64,
     /// See `InodeRecord`.
-    opens: u32,
     marks: u8,
     /// The newest name that the kernel was told of; of no directory if there is none.
     name: DentryKey,
@@ -53,7 +52,6 @@ impl Inode {
         Inode {
             object,
             lookups,
-            opens: 0,
             marks: 0,
             name: DentryKey { parent: NO_DIRECTORY, hash: 0 },
             changed_at: 0,
@@ -69,7 +67,12 @@ impl Inode {
     }
 
     fn record(&self, ino: u64) -> InodeRecord {
-        InodeRecord { ino, object: self.object, lookups: self.lookups, opens: self.opens, marks: self.marks }
+        InodeRecord { ino, object: self.object, lookups: self.lookups, marks: self.marks }
+    }
+
+    /// Whether lookups of an object lead to it.
+    fn serves(&self, gfid: &Gfid) -> bool {
+        self.object.gfid == *gfid && self.marks & RETIRED == 0
     }
 
     /// Copies it to the ledger, if the mount has one.
@@ -116,6 +119,8 @@ pub struct InodeTable {
     inodes: HashMap<u64, Inode>,
     /// Objects whose own number was taken by another object: their number here.
     aliases: HashMap<Gfid, u64>,
+    /// The inodes with the mark `RETIRED`, by object.
+    retired: BTreeSet<(Gfid, u64)>,
     root: Gfid,
     /// Numbers fit 32 bits (`enable-ino32`).
     pub is_32_bit: bool,
@@ -126,16 +131,25 @@ impl InodeTable {
     /// A table with the root alone, which the kernel never forgets.
     pub fn new(root: ObjectRef) -> InodeTable {
         let inodes = HashMap::from([(ROOT_INO, Inode::new(root, 1))]);
-        InodeTable { inodes, aliases: HashMap::new(), root: root.gfid, is_32_bit: false, ledger: None }
+        InodeTable {
+            inodes,
+            aliases: HashMap::new(),
+            retired: BTreeSet::new(),
+            root: root.gfid,
+            is_32_bit: false,
+            ledger: None,
+        }
     }
 
     /// Adds the inodes of earlier processes, and starts to copy all changes to the ledger.
     pub fn inherit(&mut self, mut ledger: Box<dyn Ledger>, records: impl Iterator<Item = InodeRecord>) {
-        for InodeRecord { ino, object, lookups, opens, marks } in records {
-            if ino != ROOT_INO && ino != self.fit(object.gfid.ino()) {
+        for InodeRecord { ino, object, lookups, marks } in records {
+            if marks & RETIRED != 0 {
+                self.retired.insert((object.gfid, ino));
+            } else if ino != ROOT_INO && ino != self.fit(object.gfid.ino()) {
                 self.aliases.insert(object.gfid, ino);
             }
-            self.inodes.insert(ino, Inode { opens, marks, ..Inode::new(object, lookups) });
+            self.inodes.insert(ino, Inode { marks, ..Inode::new(object, lookups) });
         }
         self.inodes.iter().for_each(|(ino, inode)| ledger.put(inode.record(*ino)));
         self.ledger = Some(ledger);
@@ -146,12 +160,18 @@ impl InodeTable {
         self.ledger.iter_mut().for_each(|ledger| ledger.set_backlog(has_backlog));
     }
 
-    /// Counts a file that is opened or closed.
-    pub fn count_opens(&mut self, ino: u64, change: i32) {
-        if let Some(inode) = self.inodes.get_mut(&ino) {
-            inode.opens = inode.opens.saturating_add_signed(change);
-            inode.save(ino, &mut self.ledger);
+    fn retired_of(&self, gfid: Gfid) -> Vec<u64> {
+        self.retired.range((gfid, 0)..=(gfid, u64::MAX)).map(|(_, ino)| *ino).collect()
+    }
+
+    /// Makes a retired inode its object's again, unless the object has got another one. Returns whether it has.
+    pub fn reinstate(&mut self, ino: u64) -> bool {
+        let Some(gfid) = self.inodes.get(&ino).map(|inode| inode.object.gfid) else { return false };
+        if self.inodes.contains_key(&self.ino(&gfid)) || !self.retired.remove(&(gfid, ino)) {
+            return false;
         }
+        self.aliases.insert(gfid, ino);
+        self.clear_marks(ino, RETIRED)
     }
 
     /// Whether an inode has any of these `ledger::marks`.
@@ -167,8 +187,16 @@ impl InodeTable {
         }
     }
 
-    /// Clears marks. Returns whether any of them was set.
+    /// Clears marks, also in the object's retired inodes. Returns whether any of them was set.
     pub fn take_marks(&mut self, ino: u64, marks: u8) -> bool {
+        let was_set = self.clear_marks(ino, marks);
+        for retired in self.inodes.get(&ino).map(|inode| self.retired_of(inode.object.gfid)).unwrap_or_default() {
+            self.clear_marks(retired, marks);
+        }
+        was_set
+    }
+
+    fn clear_marks(&mut self, ino: u64, marks: u8) -> bool {
         let Some(inode) = self.inodes.get_mut(&ino).filter(|inode| inode.marks & marks != 0) else { return false };
         inode.marks &= !marks;
         inode.save(ino, &mut self.ledger);
@@ -183,7 +211,7 @@ impl InodeTable {
         match self.aliases.get(gfid) {
             Some(alias) => *alias,
             // Collisions are common among 32-bit numbers: an object that the kernel does not know must not get another's.
-            None if self.is_32_bit => self.first_free(gfid),
+            None if self.is_32_bit || !self.retired.is_empty() => self.first_free(gfid),
             None => gfid.ino(),
         }
     }
@@ -193,10 +221,10 @@ impl InodeTable {
         (if self.is_32_bit { ino & u64::from(u32::MAX) } else { ino }).max(ROOT_INO + 1)
     }
 
-    /// The first number, from the object's own on, that no other object has.
+    /// The first number, from the object's own on, that no other object and no retired inode has.
     fn first_free(&self, gfid: &Gfid) -> u64 {
         let mut ino = self.fit(gfid.ino());
-        while self.inodes.get(&ino).is_some_and(|other| other.object.gfid != *gfid) {
+        while self.inodes.get(&ino).is_some_and(|other| !other.serves(gfid)) {
             ino = self.fit(ino.wrapping_add(1));
         }
         ino
@@ -231,7 +259,10 @@ impl InodeTable {
         if ino != ROOT_INO && ino != self.fit(object.gfid.ino()) {
             self.aliases.insert(object.gfid, ino);
         }
-        let inode = self.inodes.entry(ino).or_insert_with(|| Inode::new(object, 0));
+        let retired = self.retired_of(object.gfid);
+        let marks =
+            retired.iter().filter_map(|old| self.inodes.get(old)).fold(0_u8, |all, old| all | old.marks) & !RETIRED;
+        let inode = self.inodes.entry(ino).or_insert_with(|| Inode { marks, ..Inode::new(object, 0) });
         inode.object.home = object.home;
         inode.lookups += 1;
         inode.save(ino, &mut self.ledger);
@@ -264,7 +295,9 @@ impl InodeTable {
         }
         self.ledger.iter_mut().for_each(|ledger| ledger.remove(ino));
         let inode = self.inodes.remove(&ino)?;
-        self.aliases.remove(&inode.object.gfid);
+        if !self.retired.remove(&(inode.object.gfid, ino)) {
+            self.aliases.remove(&inode.object.gfid);
+        }
         if self.inodes.capacity() > SHRINK_MIN && self.inodes.len() < self.inodes.capacity() / 8 {
             self.inodes.shrink_to(self.inodes.len() * 2);
         }

@@ -1,42 +1,72 @@
 //! The owners that may hold locks, so that a close knows whether it has any to release.
 
+use brickfs_client::records::{Records, Table};
+use brickfs_common::ids::Gfid;
 use std::collections::BTreeMap;
 
-/// By inode and owner: the descriptor that the owner used last.
+/// See the module.
 #[derive(Default)]
-pub struct LockOwners(BTreeMap<(u64, u64), u64>);
+pub struct LockOwners {
+    /// By file and owner: the descriptor that the owner used last.
+    handles: BTreeMap<(Gfid, u64), u64>,
+    records: Records,
+}
 
 impl LockOwners {
-    pub fn add(&mut self, ino: u64, owner: u64, handle: u64) {
-        self.0.insert((ino, owner), handle);
+    /// The saved owners that `stays` accepts by their file, number and descriptor. Later changes are saved too.
+    pub fn restore(records: &Records, stays: impl Fn(Gfid, u64, u64) -> bool) -> LockOwners {
+        let mut handles = BTreeMap::new();
+        for (key, handle) in records.load::<u64>(Table::LockOwners) {
+            if stays(key.gfid, key.number, handle) {
+                handles.insert((key.gfid, key.number), handle);
+            } else {
+                records.remove(key);
+            }
+        }
+        LockOwners { handles, records: records.clone() }
     }
 
-    pub fn contains(&self, ino: u64, owner: u64) -> bool {
-        self.0.contains_key(&(ino, owner))
+    pub fn add(&mut self, file: Gfid, owner: u64, handle: u64) {
+        if self.handles.insert((file, owner), handle) != Some(handle) {
+            self.records.put(Table::LockOwners.key(file, owner), handle);
+        }
+    }
+
+    /// The descriptor that an owner used last.
+    pub fn handle_of(&self, file: Gfid, owner: u64) -> Option<u64> {
+        self.handles.get(&(file, owner)).copied()
     }
 
     /// Returns whether the owner was there.
-    pub fn remove(&mut self, ino: u64, owner: u64) -> bool {
-        self.0.remove(&(ino, owner)).is_some()
+    pub fn remove(&mut self, file: Gfid, owner: u64) -> bool {
+        let was_there = self.handles.remove(&(file, owner)).is_some();
+        if was_there {
+            self.records.remove(Table::LockOwners.key(file, owner));
+        }
+        was_there
     }
 
-    /// Removes and returns the owners of an inode that used this descriptor last, or all of them.
-    pub fn take(&mut self, ino: u64, handle: Option<u64>) -> Vec<u64> {
-        let of_inode = self.0.range((ino, 0)..=(ino, u64::MAX));
+    /// The owners of a file, each with its descriptor.
+    pub fn of(&self, file: Gfid) -> impl Iterator<Item = (u64, u64)> {
+        self.handles.range((file, 0)..=(file, u64::MAX)).map(|((_, owner), handle)| (*owner, *handle))
+    }
+
+    /// Removes and returns the owners of a file that used this descriptor last, or all of them.
+    pub fn take(&mut self, file: Gfid, handle: Option<u64>) -> Vec<u64> {
         let owners: Vec<u64> =
-            of_inode.filter(|(_, last)| handle.is_none_or(|it| it == **last)).map(|((_, owner), _)| *owner).collect();
-        owners.iter().for_each(|owner| _ = self.remove(ino, *owner));
+            self.of(file).filter(|(_, last)| handle.is_none_or(|it| it == *last)).map(|(owner, _)| owner).collect();
+        owners.iter().for_each(|owner| _ = self.remove(file, *owner));
         owners
     }
 
-    /// The inodes that have owners.
-    pub fn inodes(&self) -> Vec<u64> {
-        let mut inodes: Vec<u64> = self.0.keys().map(|(ino, _)| *ino).collect();
-        inodes.dedup();
-        inodes
+    /// The files that have owners.
+    pub fn files(&self) -> Vec<Gfid> {
+        let mut files: Vec<Gfid> = self.handles.keys().map(|(file, _)| *file).collect();
+        files.dedup();
+        files
     }
 
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.handles.len()
     }
 }

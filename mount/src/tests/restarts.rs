@@ -2,11 +2,12 @@
 
 use super::*;
 use crate::{Inheritance, InodeRecord, Ledger};
+use brickfs_client::records::{HeapStore, Records};
 use brickfs_common::fop::RenameFlags;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Default)]
-struct Saved(Arc<Mutex<(BTreeMap<u64, InodeRecord>, bool)>>);
+struct Saved(Arc<Mutex<(BTreeMap<u64, InodeRecord>, bool)>>, Arc<HeapStore>);
 
 impl Ledger for Saved {
     fn put(&mut self, record: InodeRecord) {
@@ -26,7 +27,10 @@ impl Saved {
     fn attach(&self, rig: Rig, generation: u64) -> Rig {
         let (inodes, had_backlog) = lock(&self.0).clone();
         let inodes = inodes.into_values().collect();
-        rig.fs.inherit(Box::new(self.clone()), Inheritance { generation, inodes, had_backlog });
+        rig.fs.inherit(
+            Box::new(self.clone()),
+            Inheritance { generation, inodes, had_backlog, records: Records::new(self.1.clone()) },
+        );
         rig
     }
 
@@ -77,6 +81,35 @@ fn an_old_descriptor_fails_and_loses_its_pages_after_each_restart() {
 }
 
 #[test]
+fn a_reader_keeps_its_inode_and_its_pages() {
+    let saved = Saved::default();
+    let first = saved.start(0);
+    let ino = first.file(7);
+    let reader = first.open_by_brick(ino, libc::O_RDONLY);
+    let rig = saved.start(1);
+    assert_eq!((rig.notify(), rig.file(7)), (Vec::new(), ino));
+    let (read, data) = (ask!(rig, read_pages(ME, (ino, reader), (1, 1))), Bytes::from_static(b"x"));
+    rig.answer(FopReply { result: Ok(Answer::Data(data.clone())), ..done() });
+    assert_eq!((read.take(), ask!(rig, flush(ME, (ino, reader), OWNER)).take()), (Ok(data), Ok(())));
+}
+
+#[test]
+fn a_file_has_another_inode_while_an_old_writer_has_the_first() {
+    let saved = Saved::default();
+    let (old, writer) = saved.start(0).open_file(7);
+    let new = saved.start(1).file(7);
+    let rig = saved.start(2);
+    assert!(new != old && rig.file(7) == new);
+    assert_eq!(rig.open(old, libc::O_RDONLY).take(), Err(Errno::ESTALE));
+    rig.release(old, writer);
+    rig.answer(done());
+    assert_eq!(rig.open(old, libc::O_RDONLY).take(), Err(Errno::ESTALE), "a file has one page cache");
+    rig.fs.forget(new, 2);
+    rig.open_by_brick(old, libc::O_RDONLY);
+    assert_eq!(rig.file(7), old);
+}
+
+#[test]
 fn a_new_descriptor_s_fsync_reports_the_writes_that_were_queued() {
     let saved = Saved::default();
     let first = saved.start(0);
@@ -90,6 +123,7 @@ fn a_new_descriptor_s_fsync_reports_the_writes_that_were_queued() {
     saved.start(1);
     let rig = saved.start(2);
     rig.fs.forget(evicted.0, 1);
+    assert!(matches!(rig.answer(done()), Fop::Release { .. }), "a forgotten inode has no descriptors");
     for (n, expected) in [(7, Ok(())), (8, Err(Errno::EIO)), (9, Err(Errno::EIO))] {
         let file = rig.open_file(n);
         assert_eq!([fsync(&rig, file), fsync(&rig, file)], [expected, Ok(())], "file {n}");

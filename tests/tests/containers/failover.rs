@@ -325,7 +325,6 @@ fn a_container_ends_when_its_mount_restarts() {
         }
         alpha.signal_mount(Signal::KILL)?;
         containers.iter().try_for_each(|(name, _)| alpha.wait_until_exited(name))?;
-        // This waits for the lease.
         for (name, _) in containers {
             alpha.wait_for_state(name, "interrupted")?;
             alpha.sh(&format!("brickctl container start {name}"))?.ok()?;

@@ -3,6 +3,7 @@
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::{Cluster, VOLUME};
+use brickfs_tests::copies::Copies;
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mapping::Mapping;
@@ -12,7 +13,7 @@ use brickfs_tests::process::{Process, sleeping_in, state_of, worker_of};
 use brickfs_tests::run::{program, run, shell};
 use brickfs_tests::site::{self, Site, errno};
 use brickfs_tests::{kernel_mounts, lease};
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::{FlockOperation, Mode, OFlags};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -79,14 +80,14 @@ fn check_paths_and_descriptors(mount: &Mount, restart: impl Fn() -> anyhow::Resu
         let others = (0..16).map(|_| append("other")).collect::<Result<Vec<_>, _>>()?;
         ensure!(errno(old.write_all(b"late")) == EIO && errno(old.sync_all()) == EIO);
         ensure!(errno(locks::set(&old, Lock::Exclusive, (0, 0))) == EIO);
-        ensure!(errno(listing.next().context("an empty listing")?) == EIO && errno(directory.sync_all()) == EIO);
+        ensure!(listing.next().context("an empty listing")?.is_ok() && errno(directory.sync_all()) == EIO);
         ensure!(others[0].metadata()?.len() == 0 && root.join("old").metadata()?.len() == 0);
     }
     shell("umount $1 && rm -r $2/*", &[&bound, &root])?.ok().map(drop)
 }
 
 #[test]
-fn bind_mounts_and_working_directories_work_again_and_old_descriptors_fail() {
+fn bind_mounts_and_working_directories_work_again_and_old_writers_fail() {
     case(MOUNT, |case| {
         let cluster = Cluster::in_memory(case)?;
         let modes = [("plain", "rw"), ("short", "loose,enable-ino32"), ("gateway", "gateway")];
@@ -152,6 +153,77 @@ fn cached_pages_are_dropped_and_fsync_reports_what_died_with_the_process() {
         ensure!(errno(writer.sync_all()) == EIO && errno(writer.sync_all()) == EIO);
         open(&synced)?.sync_all()?;
         Ok(())
+    });
+}
+
+fn flock(file: &File) -> std::io::Result<()> {
+    Ok(rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive)?)
+}
+
+#[test]
+fn readers_and_locks_survive_and_an_old_writer_shares_no_pages() {
+    case(MOUNT, |case| {
+        let (cluster, mount) = one_brick(&case.in_memory()?, "loose")?;
+        let other = cluster.second_mount("other", &[])?;
+        let [removed, shared] = ["removed", "shared"].map(|name| mount.path().join(name));
+        [&removed, &shared].into_iter().try_for_each(|path| fs::write(path, [1; 4096]))?;
+        let (reader, writer) = (File::open(&removed)?, open(&shared)?);
+        fs::remove_file(&removed)?;
+        flock(&writer)?;
+        restart(&mount)?;
+
+        rustix::fs::fadvise(&reader, 0, None, rustix::fs::Advice::DontNeed)?;
+        reader.read_exact_at(&mut [0; 4096], 0)?;
+        let (new, remote) = (open(&shared)?, open(&other.path().join("shared"))?);
+        let mapping = Mapping::of(&new, 4096, true)?;
+        ensure!(mapping.get(0) == 1 && errno(writer.write_at(&[2], 0)) == EIO && mapping.get(0) == 1);
+        ensure!(locks::is_refused(&flock(&new)) && locks::is_refused(&flock(&remote)));
+        rustix::fs::flock(&writer, FlockOperation::Unlock)?;
+        Ok(flock(&remote)?)
+    });
+}
+
+#[test]
+fn a_file_that_is_closed_while_requests_are_refused_loses_its_lock() {
+    case(MOUNT, |case| {
+        let (mut cluster, mount) = one_brick(&case.in_memory()?, "timeout=1")?;
+        let path = mount.path().join("lock");
+        fs::write(&path, "")?;
+        let holder = File::open(&path)?;
+        flock(&holder)?;
+        cluster.kill_brickd()?;
+        mount.process()?.kill()?;
+        drop(holder);
+        // The kernel queues this behind the release.
+        ensure!(errno(fs::read_dir(mount.path())) == EIO);
+        cluster.start_brickd()?;
+        eventually_ok("the lock is free", SOON, || Ok(flock(&File::open(&path)?)?))
+    });
+}
+
+#[test]
+fn a_mount_on_a_server_restarts_while_its_own_node_is_down() {
+    case(MOUNT, |case| {
+        let mut copies = Copies::start(case, 1, 3)?;
+        let own = copies.primary(0, 1)?.0 % 3 + 1;
+        let mount = copies.mount(own, "killed")?;
+        fs::write(mount.path().join("file"), "kept")?;
+        copies.nodes.kill(own)?;
+        restart(&mount)?;
+        ensure!(fs::read(mount.path().join("file"))? == b"kept");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_mount_restarts_without_the_file_of_its_bundle() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 1, 1)?;
+        let machine = site.add(1, "host", &[])?;
+        let mount = site.mount(&machine, None, "mnt")?;
+        machine.bundles()?.into_iter().try_for_each(fs::remove_file)?;
+        restart(&mount)?;
+        Ok(fs::write(mount.path().join("file"), "text")?)
     });
 }
 
@@ -343,7 +415,6 @@ fn without_a_timeout_a_stopped_or_replaced_volume_fails_operations_after_a_resta
         volume("stop").and_then(|_| volume("delete"))?;
         site.nodes.make_volume_over(1, site::VOLUME, 1, &[site.dir.join("another-brick")])?;
         mount.process()?.kill()?;
-        wait_for_log(&mount, "another volume", 1)?;
         fails()
     });
 }

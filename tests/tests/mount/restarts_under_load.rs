@@ -105,7 +105,7 @@ fn kill_repeatedly(copies: &mut Copies, (mount, own): (&Mount, usize), programs:
 #[test]
 fn synced_appends_and_transactions_stay_and_none_is_doubled() {
     long_case(&[MOUNT, &[Need::Program("sqlite3")]].concat(), None, PATIENCE, |case| {
-        // SQLite waits this long for the locks of each dead process.
+        // After a failover, locks may wait this long.
         lease::shorten_to(Duration::from_secs(6));
         let mut copies = Copies::start(case, 1, 3)?;
         let own = copies.primary(0, 1)?.0 % 3 + 1;
