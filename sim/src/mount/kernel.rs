@@ -11,7 +11,8 @@ use brickfs_common::attr::Attr;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
-use brickfs_mount::{Creating, Fs, Item, Kernel, Listing, NO_PAGES, Opened, Span, Told, Writing};
+use brickfs_common::locks::{LockKind, LockRange};
+use brickfs_mount::{Creating, Fs, Item, Kernel, Listing, Locking, NO_PAGES, Opened, Span, Told, Writing};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::channel::oneshot;
@@ -243,6 +244,19 @@ impl Mount {
         let written = self.request("write", async move |fs| fs.write(PROGRAM, write).await).await;
         self.kernel.caches.drop_page(ino);
         written.map(drop)
+    }
+
+    /// Sets or removes a lock that belongs to the open file, without waiting.
+    pub async fn set_lock(&self, file: File, range: LockRange, kind: Option<LockKind>) -> Result<(), Errno> {
+        let (ino, handle) = file.id();
+        let locking = Locking { ino, handle, owner: !handle, range, kind, pid: 0, waits: false };
+        self.request("lock", async move |fs| fs.set_lock(PROGRAM, locking).await).await
+    }
+
+    /// Changes the cached page through a shared mapping, which takes no request. False if the page is not cached.
+    pub fn store_mapped(&self, file: File, data: &[u8]) -> bool {
+        let store = |page: &mut Bytes| *page = Bytes::copy_from_slice(data);
+        self.kernel.caches.inode(file.ino, |inode| inode.page.as_mut().map(store).is_some())
     }
 
     pub async fn fsync(&self, file: File) -> Result<(), Errno> {

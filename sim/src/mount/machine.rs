@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 /// See the module.
@@ -19,13 +20,20 @@ pub struct Machine {
     pub host: Host,
     paused_until: Mutex<Instant>,
     jobs: mpsc::UnboundedSender<Job>,
+    tasks: Mutex<Vec<AbortHandle>>,
 }
 
 impl Machine {
     /// Starts the task that passes the mount's notifications to the kernel.
     pub fn start(cluster: &Arc<Cluster>, host: Host, kernel: Arc<Caches>) -> Arc<Machine> {
         let ((jobs, mut queued), cluster) = (mpsc::unbounded_channel::<Job>(), cluster.clone());
-        let machine = Arc::new(Machine { cluster: cluster.clone(), host, paused_until: Instant::now().into(), jobs });
+        let machine = Arc::new(Machine {
+            cluster: cluster.clone(),
+            host,
+            paused_until: Instant::now().into(),
+            jobs,
+            tasks: Mutex::default(),
+        });
         machine.spawn(async move {
             while let Some(job) = queued.recv().await {
                 sleep(cluster.up_to(3)).await;
@@ -57,11 +65,19 @@ impl Machine {
     /// Runs a task of the process. A panic is a finding.
     pub fn spawn(self: &Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         let machine = self.clone();
-        tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             if machine.unless_paused(AssertUnwindSafe(task).catch_unwind()).await.is_err() {
                 machine.cluster.fail(format!("the mount {:?} panics", machine.host));
             }
         });
+        let mut tasks = lock(&self.tasks);
+        tasks.retain(|task| !task.is_finished());
+        tasks.push(task.abort_handle());
+    }
+
+    /// SIGKILL. Messages that are on their way may still arrive.
+    pub fn kill(&self) {
+        lock(&self.tasks).drain(..).for_each(|task| task.abort());
     }
 }
 

@@ -9,8 +9,10 @@
 mod connection;
 mod kernel;
 mod machine;
+mod restart;
 
 pub use kernel::File;
+pub use restart::Keeper;
 
 use crate::cluster::Cluster;
 use crate::network::Host;

@@ -17,6 +17,7 @@ mod inheritance;
 mod leases;
 mod leases_in_moves;
 mod lost_transactions;
+mod mount_restarts;
 mod outage_costs;
 mod parking;
 mod parts;
