@@ -21,6 +21,10 @@ pub enum Mistake {
     IgnoresRecalls,
     /// A recalled permit is returned before the queued changes have arrived.
     ReturnsPermitEarly,
+    /// Writes are buffered although a disk or quota is nearly full.
+    BuffersNearLimit,
+    /// A file that has lost a buffered write may replace another one.
+    ForgetsLostWrite,
     /// A queued removal does not check that its file is unchanged.
     RemovesChangedFile,
     /// fsync does not wait for the backlog.

@@ -6,6 +6,7 @@ use crate::connection::{Connection, Handshake, Replies};
 use crate::session::{Rings, Session, leases};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Descriptor, FopReply};
+use brickfs_common::headroom::Headroom;
 use brickfs_proto::convert::fops::ServerMessage;
 use brickfs_proto::v1::Reply;
 use brickfs_proto::v1::reply::Answer;
@@ -138,6 +139,7 @@ fn finish(session: &Arc<Session>, mut reply: Reply, file: Option<OwnedFd>) {
         return leases::on_recall(session, recall);
     }
     let grants = std::mem::take(&mut reply.grants);
+    let headroom = reply.headroom.take().and_then(|wire| Headroom::try_from(wire).ok());
     if reply.lent_length > 0 {
         reply.answer = session.take_lent(reply.request, reply.lent_length).map(Answer::Data);
     }
@@ -162,5 +164,8 @@ fn finish(session: &Arc<Session>, mut reply: Reply, file: Option<OwnedFd>) {
             FopReply::failed(malformed.request, Errno::EIO)
         }
     };
+    if let Some(headroom) = headroom {
+        session.note_headroom(&reply, headroom);
+    }
     leases::with_grants(session, reply.request, grants, || session.finish(reply));
 }

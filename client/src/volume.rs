@@ -311,6 +311,13 @@ impl Volume {
         }
     }
 
+    /// Whether a write that ends at `end` is far from a full disk or quota. `bytes` counts it and all unanswered writes.
+    #[doc(hidden)]
+    pub fn has_room(&self, file: ObjectRef, end: u64, bytes: u64) -> bool {
+        let stripes = self.striper.as_ref().and_then(|_| self.map().stripes).filter(|it| end > it.block_bytes);
+        self.links.first().view.headrooms.has_room(file.gfid, bytes, stripes, clock::now())
+    }
+
     /// How long a call waits for its servers. `None` for ever.
     #[doc(hidden)]
     pub fn timeout(&self) -> Option<Duration> {

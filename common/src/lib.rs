@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod errno;
 pub mod file_handles;
 pub mod fop;
+pub mod headroom;
 pub mod health;
 pub mod ids;
 pub mod jobs;

@@ -61,6 +61,10 @@ pub trait Backend: Send + Sync {
     fn atime(&self) -> Atime {
         Atime::Relatime
     }
+    /// See `Volume::has_room`.
+    fn has_room(&self, _file: ObjectRef, _end: u64, _bytes: u64) -> bool {
+        true
+    }
     /// Whether the volume has quotas.
     fn has_quotas(&self) -> bool {
         false
@@ -171,6 +175,10 @@ impl Backend for Volume {
 
     fn has_quotas(&self) -> bool {
         self.map().options.contains_key(HAS_QUOTAS)
+    }
+
+    fn has_room(&self, file: ObjectRef, end: u64, bytes: u64) -> bool {
+        Volume::has_room(self, file, end, bytes)
     }
 
     fn atime(&self) -> Atime {

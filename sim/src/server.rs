@@ -30,6 +30,7 @@ use brickfs_set::scrub::Reader;
 use brickfs_set::snapshots::Order;
 use brickfs_store::WritableStore;
 use brickfs_store::checksums::Checkpoint;
+use brickfs_volume::data::headroom::Gauge;
 use brickfs_volume::images::exports::Exports;
 use brickfs_volume::images::{ImageAt, calls};
 use brickfs_volume::pipeline;
@@ -392,6 +393,11 @@ impl Session {
     /// Lets a call apply for cache leases.
     pub fn apply(&self, header: &CallHeader, fop: &Fop, lease: LeaseRequest) -> Option<leases::Applicant> {
         leases::apply(&self.volume, (self.client, self.number), header, fop, lease)
+    }
+
+    /// See `Gauge::of`.
+    pub fn gauge(&self, fop: &Fop) -> Option<Gauge> {
+        Gauge::of(&self.volume, fop)
     }
 
     /// The open files that have moved here, and wait for the client to announce them.

@@ -110,6 +110,7 @@ impl Stream {
             return self.replies.close_channel();
         };
         let grants = applicant.map(|applicant| applicant.grants(&reply)).unwrap_or_default();
+        let headroom = self.session.gauge(&fop).and_then(|gauge| gauge.read(&reply));
         tracing::debug!(
             "{:?} gets for {}: {:?} {grants:?}",
             self.mount,
@@ -122,6 +123,7 @@ impl Stream {
         if cluster.rules.pass(node, self.mount, Body::Reply(&fop, &reply)).await.is_some() {
             self.send(Reply {
                 grants: grants.into_iter().map(Into::into).collect(),
+                headroom: headroom.map(Into::into),
                 ..ServerMessage::Reply(reply).into()
             });
         }

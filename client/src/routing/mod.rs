@@ -1,5 +1,6 @@
 //! What all sessions of a client know together: the volume's map, where each call goes, and the client's leases.
 
+pub mod headroom;
 pub mod leases;
 pub mod lock_use;
 pub mod placement;

@@ -3,6 +3,7 @@
 
 mod saved;
 
+use super::headroom::Headrooms;
 use super::leases::Leases;
 use super::writeback::Writeback;
 use crate::records::Records;
@@ -35,6 +36,8 @@ pub(crate) struct VolumeView {
     pub has_file_handles: AtomicBool,
     /// Whether the client has locks.
     pub lock_use: LockUse,
+    /// How far its files can grow.
+    pub headrooms: Headrooms,
     /// Its cache leases.
     pub leases: Leases,
     /// Its status, if it is a mount with `-o writeback`.

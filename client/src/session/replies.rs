@@ -7,7 +7,8 @@ use crate::calls::retry::is_retry;
 use crate::clock;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply};
-use brickfs_common::ids::SetId;
+use brickfs_common::headroom::Headroom;
+use brickfs_common::ids::{Gfid, SetId};
 use brickfs_proto::v1::Op;
 use std::sync::{Arc, MutexGuard};
 
@@ -15,6 +16,17 @@ use std::sync::{Arc, MutexGuard};
 const HOPS_MAX: u8 = 16;
 
 impl Session {
+    /// Keeps the headroom that has come with a reply. Call it before `finish`.
+    pub(crate) fn note_headroom(&self, reply: &FopReply, headroom: Headroom) {
+        let file = match &reply.attr {
+            Some(attr) => Some(attr.gfid),
+            None => self.lock().pending.get_mut(reply.request).and_then(|it| Gfid::from_slice(&it.call.gfid)),
+        };
+        if let Some(file) = file {
+            self.view.headrooms.note(file, headroom, clock::now());
+        }
+    }
+
     /// Hands a reply to who waits for it.
     pub(crate) fn finish(self: &Arc<Self>, reply: FopReply) {
         if reply.homes != [None; 2] {

@@ -317,6 +317,11 @@ impl<A> WriteQueues<A> {
         actions
     }
 
+    /// The bytes of all inodes that are queued or in flight.
+    pub fn unanswered_bytes(&self) -> usize {
+        self.total_bytes
+    }
+
     /// The number of the newest write or change.
     pub fn newest(&self) -> u64 {
         self.next_number

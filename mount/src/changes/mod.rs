@@ -12,13 +12,14 @@
 //! | `backlog`, `claims` | when a change is sent whose program was answered at once (`-o writeback`) |
 //! | `order` | what an operation has to wait for |
 //! | `durability` | whether acknowledged changes are durable or lost |
-//! | `reports`, `late_failures` | which call gets the error of a change that its program believes done |
+//! | `reports`, `late_failures`, `incomplete` | which call gets the error of a change that its program believes done |
 //!
 //! Events go in through the methods, and `next_step` gives out what the driver has to do. `W` answers a waiting caller.
 
 mod backlog;
 mod claims;
 mod durability;
+mod incomplete;
 mod late_failures;
 mod order;
 mod reports;
@@ -39,6 +40,7 @@ use brickfs_common::writeback::{Queued, Tag};
 use claims::{Claims, Subject};
 use durability::Durability;
 pub use durability::History;
+use incomplete::Incomplete;
 use late_failures::LateFailures;
 pub use late_failures::Reporter;
 pub use order::Operation;
@@ -112,12 +114,13 @@ pub struct Changes<W> {
     /// It never has a change of a file that `writes` has one of.
     backlog: Backlog<W>,
     late_failures: LateFailures,
+    pub incomplete: Incomplete,
 }
 
 impl<W> Default for Changes<W> {
     fn default() -> Self {
-        let (writes, actions, unlocks, durability, reports, backlog, late_failures) = Default::default();
-        Changes { writes, actions, unlocks, durability, reports, backlog, late_failures }
+        let (writes, actions, unlocks, durability, reports, backlog, late_failures, incomplete) = Default::default();
+        Changes { writes, actions, unlocks, durability, reports, backlog, late_failures, incomplete }
     }
 }
 
@@ -257,10 +260,20 @@ impl<W> Changes<W> {
             Origin::Write { ino, id, .. } => self.writes.answered(ino, id, result),
             Origin::Attributes { ino, number } => self.writes.set(ino, number, result.map(drop)),
         };
+        if let (Err(errno), Origin::Write { handle, .. }) = (result, origin)
+            && actions.iter().any(|action| matches!(action, Action::Invalidate(_)))
+        {
+            self.lose_write(handle, errno);
+        }
         self.actions.extend(actions);
         if let (Err(errno), true) = (result, is_unattended) {
             self.reports.fail_mount(errno);
         }
+    }
+
+    /// A write has failed that no program was waiting for.
+    pub fn lose_write(&mut self, handle: u64, errno: Errno) {
+        self.reports.file_of(handle).into_iter().for_each(|file| self.incomplete.add(file, errno));
     }
 
     fn end_unlock(&mut self, key: (u64, u64)) {
@@ -372,6 +385,10 @@ impl<W> Changes<W> {
         self.backlog.has(&Subject::Name(directory, name.clone()))
     }
 
+    pub fn unanswered_bytes(&self) -> usize {
+        self.writes.unanswered_bytes()
+    }
+
     pub fn backlog_len(&self) -> usize {
         self.backlog.len()
     }
@@ -462,6 +479,7 @@ impl<W> Changes<W> {
     /// See `LateFailures::emptied`.
     pub fn emptied(&mut self, file: Gfid) {
         self.late_failures.emptied(file);
+        self.incomplete.forget(file);
     }
 
     /// Fails a call if a change from the backlog has failed that concerns its object, or anything below it.
@@ -510,7 +528,7 @@ impl<W> Changes<W> {
         let lost = self.report_loss(file, lost);
         let synced = reply.result.clone().and_then(|_| self.reports.end_fsync(file, handle));
         let late = self.reports.take_late_error(handle).and(self.late_failures.take(file, Reporter::Fsync));
-        (late.and(self.check_write(handle)).and(synced), lost)
+        (late.and(self.check_write(handle)).and(synced).inspect_err(|_| self.incomplete.forget(file)), lost)
     }
 
     /// Whether a set may have lost power since a directory was changed. Its fsync has to hear from every set then.
@@ -554,6 +572,7 @@ impl<W> Changes<W> {
         writers.iter().for_each(|writers| self.reports.lose_changes(file, writers));
         self.durability.save_file(file);
         writers?;
+        self.incomplete.add(file, Errno::EIO);
         tracing::error!(gfid = %file, "this file's servers lost power: data that was not synced may be lost");
         Some(file)
     }

@@ -56,6 +56,10 @@ impl Reports {
         self.descriptors.insert(handle, Descriptor { file, has_lost_locks: false, loss: None, late_error: None });
     }
 
+    pub fn file_of(&self, handle: u64) -> Option<Gfid> {
+        self.descriptors.get(&handle).map(|it| it.file)
+    }
+
     pub fn release(&mut self, handle: u64) {
         if let Some(descriptor) = self.descriptors.remove(&handle).filter(|it| it.has_lost_locks) {
             self.records.remove(Table::FailedDescriptors.key(descriptor.file, handle));

@@ -25,7 +25,12 @@ impl Fs {
         {
             return Ok(written);
         }
-        self.with(|state| state.queue_write(caller, write))?.await
+        let (handle, is_mapped) = (write.handle, write.is_writeback);
+        let written = self.with(|state| state.queue_write(caller, write))?.await;
+        if let (Err(errno), true) = (written, is_mapped) {
+            self.with(|state| state.changes.lose_write(handle, errno));
+        }
+        written
     }
 
     /// Serves a read that fills the page cache.

@@ -232,6 +232,10 @@ impl Fs {
                 state.changes.take_late_failure(moved.gfid, Reporter::NewName).and(state.report_incomplete(ino))
             })?;
         }
+        if known[1].is_some() {
+            let moved = [known[0], known[1].filter(|_| flags.exchange)].map(|ino| self.object(ino?).ok());
+            self.with(|state| moved.iter().flatten().try_for_each(|it| state.changes.incomplete.check(it.gfid)))?;
+        }
         let reply = self.with(|state| {
             let home = state.begin_rename(keys);
             state.call_from(

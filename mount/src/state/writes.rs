@@ -6,11 +6,12 @@ use super::{Asked, Effect, Route, State};
 use crate::changes::{Operation, Origin, Step};
 use crate::kernel::{Told, Writing};
 use crate::promise::{Pending, Promise, promise};
+use brickfs_client::mistakes::Mistake;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Answered, CROWDED_PIECE_BYTES, Change, Write};
 use brickfs_common::attr::SetAttr;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{FopReply, PIECE_BYTES, WriteFlags};
+use brickfs_common::fop::{FopReply, ObjectRef, PIECE_BYTES, WriteFlags};
 use brickfs_common::ids::Gfid;
 use std::time::Duration;
 
@@ -23,7 +24,13 @@ pub enum Waiter {
 }
 
 impl State {
-    /// Queues a write. It is answered at once, or with its own result if the descriptor asks for that.
+    /// Whether a write may meet a full disk or quota. It must not be buffered then, because shells ignore the result of a close.
+    fn is_near_limit(&self, file: ObjectRef, offset: u64, size: usize) -> bool {
+        let (end, bytes) = (offset.saturating_add(size as u64), self.changes.unanswered_bytes() + size);
+        !self.backend.has_room(file, end, bytes as u64) && !Mistake::BuffersNearLimit.is_planted()
+    }
+
+    /// Queues a write. It is answered at once, or with its own result if the descriptor asks for that or space is short.
     pub fn queue_write(&mut self, caller: Caller, write: Writing) -> Result<Pending<u32>, Errno> {
         let Writing { ino, handle, offset, is_writeback, is_append, .. } = write;
         if is_writeback {
@@ -37,7 +44,12 @@ impl State {
         }
         self.changes.check_write(handle)?;
         let (now, home, size) = (self.now(), file.object.home, write.data.len());
-        let is_through = is_append || file.append || file.direct || file.sync || is_writeback;
+        let is_through = is_append
+            || file.append
+            || file.direct
+            || file.sync
+            || is_writeback
+            || self.is_near_limit(file.object, offset, size);
         let sync = file.sync || write.is_sync && (file.append || file.direct);
         let is_split = size > CROWDED_PIECE_BYTES && self.backend.is_crowded(home);
         let (promise, written) = promise();

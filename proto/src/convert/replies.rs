@@ -6,6 +6,7 @@ use crate::v1;
 use brickfs_common::attr::{Attr, Kind, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, FopReply, ObjectRef, VolumeNews, Welcome};
+use brickfs_common::headroom::Headroom;
 use brickfs_common::ids::{NodeId, SetId};
 use brickfs_common::name::Name;
 use bytes::Bytes;
@@ -82,7 +83,21 @@ impl From<FopReply> for v1::Reply {
             news: None,
             grants: Vec::new(),
             recall: None,
+            headroom: None,
         }
+    }
+}
+
+impl From<Headroom> for v1::Headroom {
+    fn from(Headroom { set, project, bytes }: Headroom) -> Self {
+        Self { set: set.0.into(), project, bytes }
+    }
+}
+
+impl TryFrom<v1::Headroom> for Headroom {
+    type Error = Errno;
+    fn try_from(wire: v1::Headroom) -> Result<Headroom, Errno> {
+        Ok(Headroom { set: set_id(wire.set)?, project: wire.project, bytes: wire.bytes })
     }
 }
 

@@ -18,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
+/// A write at this offset is buffered, and then fails with EFBIG.
+const TOO_FAR: u64 = 1 << 50;
 /// Figures of statfs may be 2 s old (PROTOCOL 40).
 const FRESH: Duration = Duration::from_secs(5);
 
@@ -175,19 +177,20 @@ fn a_full_brick_lets_one_write_over_what_is_there() {
 #[test] // PROTOCOL 32
 fn a_child_process_does_not_take_the_error_of_a_write_away() {
     case(MOUNT, |case| {
-        let full = fill_a_brick(&case.in_memory()?)?;
-        fill_to_the_end(&full.on_full[0])?;
+        let cluster = Cluster::in_memory(case)?;
+        let mount = cluster.second_mount("writer", &[])?;
         let tellers: [fn(File) -> std::io::Result<()>; 2] = [|file| file.sync_all(), close];
-        for (path, tell) in full.on_full.iter().zip(tellers) {
-            let file = File::options().write(true).open(path).at(path)?;
+        for (number, tell) in tellers.into_iter().enumerate() {
+            let path = &mount.path().join(number.to_string());
+            let file = File::create(path).at(path)?;
             // The kernel splits a write at a page of the buffer that is not resident, as those of a constant may be.
             // The second part would then get the error of the first.
-            file.write_all_at(&vec![1; 64 << 10], 200 * MIB).at(path)?;
+            file.write_all_at(&vec![1; 64 << 10], TOO_FAR).at(path)?;
             shell("true", &[])?.ok()?;
             let told = tell(file).map_err(|error| error.raw_os_error());
-            ensure!(told == Err(Some(libc::ENOSPC)), "{told:?}");
+            ensure!(told == Err(Some(libc::EFBIG)), "{told:?}");
         }
-        full.mount.unmount()
+        mount.unmount()
     });
 }
 
@@ -202,16 +205,16 @@ enum Teller {
 #[test] // PROTOCOL 32
 fn an_error_of_a_queued_write_is_told_once_on_each_descriptor_that_wrote() {
     case(MOUNT, |case| {
-        let full = fill_a_brick(&case.in_memory()?)?;
-        fill_to_the_end(&full.on_full[0])?;
+        let cluster = Cluster::in_memory(case)?;
+        let mount = cluster.second_mount("writer", &[])?;
         for (number, teller) in [Teller::Write, Teller::Fsync, Teller::Close].into_iter().enumerate() {
-            let path = &full.on_full[number + 1];
+            let path = &mount.path().join(number.to_string());
+            fs::write(path, [b'x'; 8192]).at(path)?;
             let before = fs::read(path).at(path)?;
             let open = || File::options().read(true).write(true).open(path).at(path);
             let (one, two, idle) = (open()?, open()?, open()?);
             let copy = one.try_clone().at(path)?;
-            let end = before.len() as u64;
-            for (file, offset) in [(&one, end), (&two, end + 8 * MIB)] {
+            for (file, offset) in [(&one, TOO_FAR), (&two, TOO_FAR + 8 * MIB)] {
                 file.write_all_at(&vec![b'q'; MIB as usize / 4], offset)
                     .context("a write that is only queued")
                     .at(path)?;
@@ -227,18 +230,18 @@ fn an_error_of_a_queued_write_is_told_once_on_each_descriptor_that_wrote() {
             ensure!(content == before, "{teller:?}: what was never written can be read");
             close(idle).at(path)?;
         }
-        full.mount.unmount()
+        mount.unmount()
     });
 }
 
-/// ENOSPC comes with this call on the file, and no other.
+/// EFBIG comes with this call on the file, and no other.
 fn told_once(teller: Teller, file: File) -> anyhow::Result<()> {
     let calls: [(Teller, &dyn Fn() -> std::io::Result<()>); 2] =
         [(Teller::Write, &|| file.write_all_at(b"x", 0)), (Teller::Fsync, &|| file.sync_all())];
     let from = calls.iter().position(|(call, _)| *call == teller).unwrap_or(calls.len());
     for (call, run) in &calls[from..] {
         let errno = run().err().and_then(|error| error.raw_os_error());
-        let wanted = (*call == teller).then_some(libc::ENOSPC);
+        let wanted = (*call == teller).then_some(libc::EFBIG);
         ensure!(errno == wanted, "{call:?} tells {errno:?}, where {teller:?} should tell");
     }
     if teller == Teller::Fsync {
@@ -246,9 +249,22 @@ fn told_once(teller: Teller, file: File) -> anyhow::Result<()> {
         file.sync_all().context("the error is told twice")?;
     }
     let errno = close(file).err().and_then(|error| error.raw_os_error());
-    let wanted = (teller == Teller::Close).then_some(libc::ENOSPC);
+    let wanted = (teller == Teller::Close).then_some(libc::EFBIG);
     ensure!(errno == wanted, "close tells {errno:?}, where {teller:?} should tell");
     Ok(())
+}
+
+#[test]
+fn on_a_full_brick_the_write_itself_fails() {
+    case(MOUNT, |case| {
+        let full = fill_a_brick(&case.in_memory()?)?;
+        fill_to_the_end(&full.on_full[0])?;
+        let file = File::options().write(true).open(&full.on_full[1])?;
+        let written = file.write_all_at(&[1; 4096], 200 * MIB).map_err(|error| error.raw_os_error());
+        ensure!(written == Err(Some(libc::ENOSPC)), "{written:?}");
+        close(file)?;
+        full.mount.unmount()
+    });
 }
 
 /// Takes what space is left, block by block.

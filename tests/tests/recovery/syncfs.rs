@@ -12,6 +12,7 @@ use rustix::fs::syncfs;
 use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::Write as _;
+use std::os::unix::fs::FileExt as _;
 
 fn needs() -> Vec<Need> {
     [LOOP_MOUNT, &[Need::Linux(6, 18)]].concat()
@@ -71,9 +72,10 @@ fn syncfs_reports_a_failed_write_a_power_loss_and_a_failed_disk() {
         let (mut volume, disks) = start(case, 1, 1)?;
         let (mount, root) = mount_as_fuseblk(&volume)?;
         let (path, twice) = (mount.path().join("file"), || [syncfs(&root), syncfs(&root)]);
-        ensure!(fs::write(&path, vec![1; 128 << 20]).is_err(), "the disk is not full");
+        // The mount buffers this write, and the server refuses its offset.
+        File::create(&path)?.write_all_at(b"x", 1 << 50)?;
         fs::remove_file(&path)?;
-        ensure!(twice() == [Err(Errno::NOSPC), Ok(())]);
+        ensure!(twice() == [Err(Errno::FBIG), Ok(())]);
 
         root.set_modified(std::time::UNIX_EPOCH)?;
         cut_power(&mut volume, &disks)?;

@@ -77,6 +77,17 @@ impl Allowance {
         Decision::Survey
     }
 
+    /// The usage of all sets, if a recent survey shows it.
+    pub fn used(&self) -> Option<Usage> {
+        let survey = self.survey.as_ref().filter(|survey| survey.ended.elapsed() < SURVEY_LASTS)?;
+        Some(survey.used + (self.grown - survey.start.grown))
+    }
+
+    /// Whether the next survey has to begin now for `used` to stay known.
+    pub fn is_due(&self) -> bool {
+        self.survey.as_ref().is_none_or(|survey| survey.ended.elapsed() > SURVEY_LASTS / 2)
+    }
+
     /// Gives up the reservation, because the request that may have made it is refused.
     pub fn cancel(&mut self) {
         self.reservation = None;

@@ -114,6 +114,30 @@ pub fn end_survey(set: &mut SetEngine, survey: Survey, answers: &[(SetId, Option
     }
 }
 
+/// Asks for the surveys that `free_bytes` needs. Overwrites cause none by themselves.
+pub fn refresh(set: &mut SetEngine, project: Project) {
+    let super::QuotaState { table, limits: state, .. } = &mut set.quotas;
+    for (project, _) in limited(table, project).filter(|(_, limits)| limits.bytes.is_some()) {
+        if !state.is_surveying && state.allowances.get(&project).is_none_or(Allowance::is_due) {
+            state.wanted.insert(project);
+        }
+    }
+    if set.quotas.sets == 1 {
+        begin_survey(set).into_iter().for_each(|survey| end_survey(set, survey, &[]));
+    }
+}
+
+/// The bytes that the quotas above a project leave if the other sets use their slack. Zero without a recent survey.
+pub fn free_bytes(set: &SetEngine, project: Project) -> u64 {
+    let super::QuotaState { table, sets, limits: state, .. } = &set.quotas;
+    let free = |(project, limits): (Project, Limits)| {
+        let used = state.allowances.get(&project).and_then(Allowance::used).map_or(u64::MAX, |used| used.bytes);
+        let slacks = limits.slack(*sets).bytes.saturating_mul(sets.saturating_sub(1) as u64);
+        limits.bytes.map(|limit| limit.saturating_sub(used).saturating_sub(slacks))
+    };
+    limited(table, project).filter_map(free).min().unwrap_or(u64::MAX)
+}
+
 /// The rule.
 pub struct QuotaLimits;
 

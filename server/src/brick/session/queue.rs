@@ -13,6 +13,7 @@ use brickfs_common::leases::LeaseRequest;
 use brickfs_common::writeback::Offer;
 use brickfs_set::Stop;
 use brickfs_volume::BoxFuture;
+use brickfs_volume::data::headroom::Gauge;
 use brickfs_volume::request::Outcome;
 use brickfs_volume::sessions::leases::Applicant;
 use futures::executor::block_on;
@@ -58,6 +59,7 @@ pub(super) struct ReplyTo {
     /// If several shards answer the call: what they have said so far, or `None` once the client has been answered.
     parts: Option<Arc<Mutex<Option<Parts>>>>,
     applicant: Option<Box<Applicant>>,
+    gauge: Option<Gauge>,
 }
 
 /// How the replies of several shards become one.
@@ -78,7 +80,7 @@ struct Parts {
 
 impl ReplyTo {
     pub fn new(replies: &Arc<Replies>, room: Room) -> ReplyTo {
-        ReplyTo { replies: replies.clone(), room, parts: None, applicant: None }
+        ReplyTo { replies: replies.clone(), room, parts: None, applicant: None, gauge: None }
     }
 
     /// One for each of `count` shards.
@@ -95,7 +97,8 @@ impl ReplyTo {
         };
         if let Some((reply, room)) = whole {
             let grants = self.applicant.map(|applicant| applicant.grants(&reply)).unwrap_or_default();
-            self.replies.send_reply(reply, grants, room).await.ok();
+            let headroom = self.gauge.and_then(|gauge| gauge.read(&reply));
+            self.replies.send_reply(reply, grants, headroom, room).await.ok();
         }
     }
 }
@@ -204,6 +207,7 @@ impl Runner {
             }
         }
         reply_to.applicant = lease.and_then(|lease| self.apply(&reply_to.replies, &header, &fop, lease)).map(Box::new);
+        reply_to.gauge = Gauge::of(&self.shard.volume, &fop);
         let has_stored_open = fop.opens() && fop.is_mutation();
         let outcome = match refusal {
             Some(refusal) => self.caller.refuse(&header, fop, refusal),

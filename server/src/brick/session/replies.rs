@@ -4,6 +4,7 @@ use crate::brick::host::Silence;
 use crate::brick::session::access::Access;
 use crate::brick::session::memory::Taken;
 use brickfs_common::fop::FopReply;
+use brickfs_common::headroom::Headroom;
 use brickfs_common::leases::Grant;
 use brickfs_proto::convert::fops::ServerMessage;
 use brickfs_proto::v1::Reply;
@@ -61,20 +62,30 @@ impl Replies {
     /// Waits while too many messages are queued. Fails only if the client is gone.
     pub async fn send(&self, message: ServerMessage, room: Room) -> Result<(), Status> {
         match message {
-            ServerMessage::Reply(reply) => self.send_reply(reply, Vec::new(), room).await,
+            ServerMessage::Reply(reply) => self.send_reply(reply, Vec::new(), None, room).await,
             other => self.put(Ok(other.into()), room).await,
         }
     }
 
-    /// Sends a reply with its cache leases.
-    pub async fn send_reply(&self, reply: FopReply, mut grants: Vec<Grant>, room: Room) -> Result<(), Status> {
+    /// Sends a reply with its cache leases and the headroom of its file.
+    pub async fn send_reply(
+        &self,
+        reply: FopReply,
+        mut grants: Vec<Grant>,
+        headroom: Option<Headroom>,
+        room: Room,
+    ) -> Result<(), Status> {
         if self.silence.has_begun() {
             return Ok(());
         }
         if let Some(access) = &self.access {
             grants.iter_mut().for_each(|grant| access.show_keys(&mut grant.keys));
         }
-        let reply = Reply { grants: grants.into_iter().map(Into::into).collect(), ..self.to_wire(reply) };
+        let reply = Reply {
+            grants: grants.into_iter().map(Into::into).collect(),
+            headroom: headroom.map(Into::into),
+            ..self.to_wire(reply)
+        };
         self.put(Ok(reply), room).await
     }
 

@@ -7,11 +7,13 @@
 //! | `fsync` | what fsync and syncfs flush on this node and on others |
 //! | `throttle` | delays the replies to writes while a disk is behind |
 //! | `gaps`, `disks` | free space: ENOSPC and statfs |
+//! | `headroom` | tells mounts how near a file is to a full disk or quota |
 
 pub(crate) mod disks;
 pub(crate) mod file_io;
 pub mod fsync;
 pub(crate) mod gaps;
+pub mod headroom;
 pub(crate) mod ranges;
 pub(crate) mod throttle;
 pub(crate) mod truncation;

@@ -1,0 +1,40 @@
+//! The files that have lost a write after its program was told of success. Shells ignore the result of a close, so such a
+//! file may not replace another one until it is emptied, or until an fsync has reported the loss.
+
+use brickfs_client::mistakes::Mistake;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use std::collections::BTreeMap;
+
+/// The mount remembers at least this many of the latest files, and at most twice as many.
+const FILES_MAX: usize = 16_384;
+
+/// See the module.
+#[derive(Default)]
+pub struct Incomplete {
+    newer: BTreeMap<Gfid, Errno>,
+    older: BTreeMap<Gfid, Errno>,
+}
+
+impl Incomplete {
+    pub fn add(&mut self, file: Gfid, errno: Errno) {
+        if self.newer.len() >= FILES_MAX {
+            self.older = std::mem::take(&mut self.newer);
+        }
+        if !Mistake::ForgetsLostWrite.is_planted() {
+            self.newer.entry(file).or_insert(errno);
+        }
+    }
+
+    pub fn forget(&mut self, file: Gfid) {
+        self.newer.remove(&file);
+        self.older.remove(&file);
+    }
+
+    /// The result of a rename that would put this file in the place of another one.
+    pub fn check(&self, file: Gfid) -> Result<(), Errno> {
+        let Some(errno) = self.newer.get(&file).or(self.older.get(&file)) else { return Ok(()) };
+        tracing::warn!(gfid = %file, "a file that has lost a write may not replace another one; write it again: {errno}");
+        Err(*errno)
+    }
+}
