@@ -25,6 +25,12 @@ pub enum Mistake {
     BuffersNearLimit,
     /// A file that has lost a buffered write may replace another one.
     ForgetsLostWrite,
+    /// A queued change does not tell the servers that its program has been answered.
+    ForgoesOverdraft,
+    /// A removal is queued while other mounts can see its name.
+    RemovesInSharedDirectory,
+    /// Files can be removed after a queued copy has failed.
+    RemovesAfterFailedCopy,
     /// A queued removal does not check that its file is unchanged.
     RemovesChangedFile,
     /// fsync does not wait for the backlog.

@@ -19,6 +19,8 @@ const TAG_BITS: u64 = (1 << 40) - 1;
 const OWNER_BITS: u64 = TAG_BITS & !((1 << 20) - 1);
 /// Most characters in the description of a failure.
 const TEXT_MAX: usize = 512;
+/// Most directories in `Status::exclusive`.
+pub const EXCLUSIVE_MAX: usize = 128;
 
 /// Identifies one permit to queue changes. The gfids that a mount chooses under a permit contain its tag, so a server
 /// recognises a private directory without storing anything.
@@ -50,6 +52,11 @@ impl Tag {
     /// A tag that no directory has, for a client that may not claim any.
     pub fn without_directories(self) -> Tag {
         Tag(self.0 | !TAG_BITS)
+    }
+
+    /// Whether its mount may have private directories, and so queue creates and writes.
+    pub fn allows_directories(self) -> bool {
+        self.0 <= TAG_BITS
     }
 
     /// The lease key whose recall ends the permit.
@@ -90,6 +97,8 @@ pub struct Queued {
     pub gfid: Gfid,
     /// A file with a later ctime was changed by another mount, and is left alone too.
     pub ctime_max: Option<Timestamp>,
+    /// Its program has been told of success, so it may exceed a quota or use the reserve of a disk.
+    pub is_answered: bool,
 }
 
 /// The queued changes of a mount that have failed.
@@ -116,6 +125,8 @@ pub struct Status {
     pub tag: Option<Tag>,
     /// What has failed.
     pub failures: Failures,
+    /// The directories in which it queues removals, or wants to. Other clients have to recall the permit to use them.
+    pub exclusive: Vec<Gfid>,
 }
 
 /// A node's answer to a `Status`.
@@ -129,6 +140,8 @@ pub struct Offer {
     pub now: Timestamp,
     /// The least free space of the sets that the node leads. It is zero below `min-free-disk`.
     pub room: Usage,
+    /// The mount has all directories of `Status::exclusive` to itself.
+    pub is_exclusive: bool,
 }
 
 impl Offer {
@@ -136,13 +149,19 @@ impl Offer {
     pub fn and(self, other: Offer) -> Offer {
         let room =
             Usage { bytes: self.room.bytes.min(other.room.bytes), inodes: self.room.inodes.min(other.room.inodes) };
-        Offer { is_granted: self.is_granted && other.is_granted, now: self.now.max(other.now), room, ..self }
+        Offer {
+            is_granted: self.is_granted && other.is_granted,
+            now: self.now.max(other.now),
+            room,
+            is_exclusive: self.is_exclusive && other.is_exclusive,
+            ..self
+        }
     }
 
-    /// Six little-endian numbers.
+    /// Seven little-endian numbers.
     pub fn encode(self) -> Bytes {
-        let Offer { is_granted, tag, now, room } = self;
-        [is_granted.into(), tag.0, now.sec as u64, now.nsec.into(), room.bytes, room.inodes]
+        let Offer { is_granted, tag, now, room, is_exclusive } = self;
+        [is_granted.into(), tag.0, now.sec as u64, now.nsec.into(), room.bytes, room.inodes, is_exclusive.into()]
             .map(u64::to_le_bytes)
             .concat()
             .into()
@@ -153,7 +172,9 @@ impl Offer {
         let numbers: &[[u8; 8]; 6] = data.as_chunks().0.first_chunk()?;
         let [is_granted, tag, sec, nsec, bytes, inodes] = numbers.map(u64::from_le_bytes);
         let now = Timestamp { sec: sec as i64, nsec: u32::try_from(nsec).ok().filter(|nsec| *nsec < 1_000_000_000)? };
-        Some(Offer { is_granted: is_granted != 0, tag: Tag(tag), now, room: Usage { bytes, inodes } })
+        // Release 0.4.0 sends six numbers.
+        let is_exclusive = data.get(6 * 8).is_some_and(|byte| *byte != 0);
+        Some(Offer { is_granted: is_granted != 0, tag: Tag(tag), now, room: Usage { bytes, inodes }, is_exclusive })
     }
 }
 
@@ -172,6 +193,14 @@ mod tests {
         assert_eq!((piece_of(directory), directory.ino() >> 48), (0, 0x1234));
         assert_eq!(complete(file, time), file);
         assert_ne!(complete(file, Timestamp { nsec: 7, ..time }), file);
+    }
+
+    #[test]
+    fn an_old_server_makes_no_directory_exclusive() {
+        let offer =
+            Offer { is_granted: true, tag: Tag(7), now: Timestamp::default(), room: Usage::NONE, is_exclusive: true };
+        assert_eq!(Offer::decode(&offer.encode()), Some(offer));
+        assert_eq!(Offer::decode(&offer.encode()[..48]), Some(Offer { is_exclusive: false, ..offer }));
     }
 
     #[test]

@@ -10,6 +10,7 @@
 //! ```
 
 use super::claims::{Access, Claims, Subject, of_change};
+use brickfs_client::mistakes::Mistake;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
@@ -238,7 +239,8 @@ impl<W> Backlog<W> {
                     private_until.max(self.ctimes.get(&object.gfid).copied().unwrap_or_default()).after(CTIME_SLACK),
                 ),
             };
-            let queued = Queued { time, gfid: object.gfid, ctime_max };
+            let queued =
+                Queued { time, gfid: object.gfid, ctime_max, is_answered: !Mistake::ForgoesOverdraft.is_planted() };
             return Some(Event::Send { number, caller, fop: fop.clone(), home: object.home, queued, handle });
         }
         self.events.pop_front()

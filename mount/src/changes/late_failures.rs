@@ -2,6 +2,7 @@
 //! and reported by the next calls that rely on them. The mount queues nothing after the first, which limits their number.
 
 use super::backlog::Entry;
+use brickfs_client::mistakes::Mistake;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making};
 use brickfs_common::ids::Gfid;
@@ -24,6 +25,8 @@ pub struct LateFailures {
     unreported: BTreeMap<Gfid, [Option<Errno>; 2]>,
     /// The files that lack a write.
     incomplete: BTreeSet<Gfid>,
+    /// A create or a write is lost, and no sync has reported that. Any file may be the source of the failed copy.
+    keeps_sources: bool,
     summary: Failures,
     first_error: Option<Errno>,
 }
@@ -50,6 +53,9 @@ impl LateFailures {
             (self.summary, self.first_error) = (Failures::new(0, &text), Some(errno));
         }
         self.summary.count += 1;
+        if matches!(entry.fop, Fop::Make { .. } | Fop::Write { .. }) {
+            self.keep_sources();
+        }
         self.incomplete.extend(matches!(entry.fop, Fop::Write { .. }).then_some(entry.object.gfid));
         for gfid in entry.place.directories.iter().chain(&entry.damaged()) {
             let errors = self.unreported.entry(*gfid).or_default();
@@ -62,6 +68,26 @@ impl LateFailures {
         let text = "the serving process died before it had delivered or reported all queued changes";
         tracing::error!("{text}; this mount is synchronous until it is mounted again");
         (self.summary, self.first_error) = (Failures::new(1, text), Some(Errno::EIO));
+        self.keep_sources();
+    }
+
+    fn keep_sources(&mut self) {
+        if !std::mem::replace(&mut self.keeps_sources, true) {
+            tracing::warn!(
+                "a copy may be incomplete, so removing files fails with EIO until you run `sync MOUNTPOINT`"
+            );
+        }
+    }
+
+    /// The result of removing or replacing a file. The error is never that of the copy, because `rm -f` ignores some.
+    pub fn check_removal(&self, file: Option<Gfid>) -> Result<(), Errno> {
+        let is_kept = self.keeps_sources && file.is_none_or(|file| !self.incomplete.contains(&file));
+        if is_kept && !Mistake::RemovesAfterFailedCopy.is_planted() { Err(Errno::EIO) } else { Ok(()) }
+    }
+
+    /// Allows removals again. If they were refused, it returns the error that the caller has to report.
+    pub fn allow_removals(&mut self) -> Result<(), Errno> {
+        if std::mem::take(&mut self.keeps_sources) { Err(Errno::EIO) } else { Ok(()) }
     }
 
     /// The error that a call has to return.

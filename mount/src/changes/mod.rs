@@ -476,6 +476,11 @@ impl<W> Changes<W> {
         &self.late_failures
     }
 
+    /// See `LateFailures::allow_removals`.
+    pub fn allow_removals(&mut self) -> Result<(), Errno> {
+        self.late_failures.allow_removals()
+    }
+
     /// See `LateFailures::emptied`.
     pub fn emptied(&mut self, file: Gfid) {
         self.late_failures.emptied(file);
@@ -565,7 +570,7 @@ impl<W> Changes<W> {
         if !self.durability.flushed(covered, losses) {
             self.reports.fail_mount(Errno::EIO);
         }
-        self.reports.end_syncfs(mark)
+        self.reports.end_syncfs(mark).and(self.allow_removals())
     }
 
     fn report_loss(&mut self, file: Gfid, writers: Option<Vec<u64>>) -> Option<Gfid> {

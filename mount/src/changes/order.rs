@@ -1,7 +1,7 @@
 //! What each operation has to wait for (PROTOCOL 32). Operations that are not listed ignore the queued writes.
 //! Every request also waits for the changes in the backlog that it conflicts with (`claims`).
 
-use super::claims::{Claims, of_object};
+use super::claims::{Access, Claims, Subject, of_object};
 use crate::tables::Tables;
 use crate::tables::private::PrivateTrees;
 use crate::tables::xattr_names::{ACCESS_ACL, CAPABILITY};
@@ -46,6 +46,8 @@ pub enum Operation<'a> {
     /// Queues a write that does not go into the backlog.
     Write(u64),
     FsyncDir,
+    /// Removes a file without the backlog.
+    Unlink,
     /// Adds a change to the backlog.
     Queue,
     /// Waits for the oldest changes in the backlog.
@@ -108,7 +110,9 @@ impl Operation<'_> {
             // An unlock or a downgrade lets others see the file.
             Operation::Lock(ino, _) => wait(ino),
             Operation::FlushMount => Rule::WaitForAll,
-            Operation::Write(_) | Operation::FsyncDir | Operation::Queue | Operation::Drain => Rule::Ignore,
+            Operation::Write(_) | Operation::FsyncDir | Operation::Unlink | Operation::Queue | Operation::Drain => {
+                Rule::Ignore
+            }
         }
     }
 
@@ -117,6 +121,8 @@ impl Operation<'_> {
         Some(match self {
             Operation::Queue => Backlogged::Overflow,
             Operation::Drain => Backlogged::Oldest,
+            // It may remove the source of a queued copy.
+            Operation::Unlink => Backlogged::Conflicting(vec![(Subject::Mount, Access::Remove)]),
             Operation::FsyncDir if Mistake::FsyncSkipsBacklog.is_planted() => return None,
             // These report the failures below a directory.
             Operation::FlushMount | Operation::FsyncDir | Operation::Rename(_) => Backlogged::All,

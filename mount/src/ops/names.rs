@@ -200,8 +200,13 @@ impl Fs {
     ) -> Result<(), Errno> {
         let (directory, wire_name) = self.named(parent, name)?;
         let fop = fop(directory, wire_name);
-        if self.has_writeback() && Box::pin(self.queue_removal(caller, &fop)).await? {
-            return Ok(());
+        if self.has_writeback() {
+            if Box::pin(self.queue_removal(caller, &fop)).await? {
+                return Ok(());
+            }
+            if matches!(fop, Fop::Unlink { .. }) {
+                Box::pin(self.check_removal(caller, (parent, name))).await?;
+            }
         }
         let (key, target, reply) = self.with(|state| {
             let key = state.tables.key(parent, name);
@@ -235,6 +240,9 @@ impl Fs {
         if known[1].is_some() {
             let moved = [known[0], known[1].filter(|_| flags.exchange)].map(|ino| self.object(ino?).ok());
             self.with(|state| moved.iter().flatten().try_for_each(|it| state.changes.incomplete.check(it.gfid)))?;
+            if !flags.exchange && self.has_writeback() {
+                Box::pin(self.check_removal(caller, new)).await?;
+            }
         }
         let reply = self.with(|state| {
             let home = state.begin_rename(keys);

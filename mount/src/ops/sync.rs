@@ -2,6 +2,7 @@
 
 use crate::changes::{Operation, Reporter};
 use crate::fs::Fs;
+use crate::tables::ROOT_INO;
 use brickfs_client::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::Fop;
@@ -45,7 +46,9 @@ impl Fs {
         self.barrier(caller, Operation::FsyncDir).await?;
         let synced = self.call(caller, Fop::Fsync { object: directory, data_only }).await?.done();
         self.with(|state| {
-            state.changes.take_late_failure(directory.gfid, Reporter::Fsync).and(state.report_inherited_loss(ino))
+            let late =
+                state.changes.take_late_failure(directory.gfid, Reporter::Fsync).and(state.report_inherited_loss(ino));
+            if late.is_err() || ino == ROOT_INO { late.and(state.changes.allow_removals()) } else { late }
         })
         .and(synced)?;
         let mut losses = None;

@@ -3,7 +3,7 @@
 use crate::changes::{Operation, Origin};
 use crate::fs::Fs;
 use crate::kernel::{Told, Writing};
-use crate::promise::wait_for;
+use crate::promise::{promise, wait_for};
 use crate::state::{Answered, Route};
 use crate::tables::object_of;
 use crate::tables::xattr_names::{ACCESS_ACL, DEFAULT_ACL};
@@ -14,7 +14,7 @@ use brickfs_common::attr::{Attr, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making};
 use brickfs_common::quota::report::{self as quota, Room};
-use brickfs_common::writeback::Failures;
+use brickfs_common::writeback::{Failures, Offer};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -156,7 +156,27 @@ impl Fs {
     pub(super) async fn queue_removal(self: &Arc<Self>, caller: Caller, fop: &Fop) -> Result<bool, Errno> {
         let Some(removal) = self.with(|state| state.plan_removal(fop)) else { return Ok(false) };
         self.prepare_to_queue(caller, &removal.directory).await?;
+        let directory = removal.directory.gfid;
+        if let Some(tag) = self.with(|state| state.ask_for_directory(directory)) {
+            let (answer, offer) = promise::<Option<Offer>>();
+            self.sender().announce_status(Box::new(move |offer| answer.fulfil(Ok(offer))));
+            let offer = offer.await.ok().flatten();
+            self.with(|state| state.take_directory((directory, tag), offer));
+        }
         Ok(self.with(|state| state.queue_removal(caller, fop)).is_some())
+    }
+
+    /// Waits for the queued copies, and fails if the file of this name may be the source of one that has failed.
+    pub(super) async fn check_removal(
+        self: &Arc<Self>,
+        caller: Caller,
+        (parent, name): (u64, &[u8]),
+    ) -> Result<(), Errno> {
+        self.barrier(caller, Operation::Unlink).await?;
+        self.with(|state| {
+            let file = state.tables.find(state.tables.key(parent, name)).and_then(|ino| state.tables.object(ino));
+            state.changes.late_failures().check_removal(file.map(|file| file.gfid))
+        })
     }
 
     /// Delivers the queued changes and returns the permit. It calls `progress` after each part of the backlog.

@@ -107,7 +107,7 @@ impl State {
         self.writeback.bucket.1 -= 1;
         let (prefix, time) =
             (tag.prefix(self.writeback.bucket.0, is_directory), self.writeback.permit.stamp(self.host.now()));
-        Some(Queued { time, gfid: complete_gfid(prefix, (parent, name), time), ctime_max: None })
+        Some(Queued { time, gfid: complete_gfid(prefix, (parent, name), time), ctime_max: None, is_answered: false })
     }
 
     /// The gfid for a mkdir that waits for its reply, if the new directory can be private.
@@ -242,10 +242,12 @@ impl State {
         may_queue.then_some(Removal { directory, object, guard })
     }
 
-    /// Removes a name that is private or leased.
+    /// Removes a name that is private, or leased and in an exclusive directory.
     pub fn queue_removal(&mut self, caller: Caller, fop: &Fop) -> Option<()> {
         let (Fop::Unlink { parent, name } | Fop::Rmdir { parent, name }) = fop else { return None };
-        self.valid_permit()?;
+        let is_unseen = self.valid_permit()?.has_directory(parent.gfid)
+            || self.writeback.exclusive.try_use(parent.gfid, self.host.now());
+        (is_unseen || Mistake::RemovesInSharedDirectory.is_planted()).then_some(())?;
         let Removal { mut directory, object, guard } = self.plan_removal(fop)?;
         self.admits(Usage::NONE, directory.project).then_some(())?;
         let (time, place) = (self.writeback.permit.stamp(self.host.now()), self.place(parent.gfid, name));

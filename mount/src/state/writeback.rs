@@ -3,6 +3,7 @@
 use super::{Answered, Effect, State};
 use crate::changes::{Entry, Guard, Place};
 use crate::promise::{Pending, promise};
+use crate::tables::exclusive::Exclusive;
 use crate::tables::object_of;
 use crate::tables::permit::{Circumstances, Permit, Question, growth_of};
 use crate::tables::private::{Private, PrivateTrees};
@@ -23,6 +24,7 @@ pub struct Writeback {
     pub is_on: bool,
     pub permit: Permit,
     pub private: PrivateTrees,
+    pub(super) exclusive: Exclusive,
     /// The shared directories whose attributes the cache predicts. Each tick ends those without queued removals.
     pub(super) predicted: BTreeSet<Gfid>,
     /// The bucket of new gfids, and how many more it takes.
@@ -65,7 +67,32 @@ impl State {
     pub fn set_status(&self) {
         let is_withheld = Mistake::ReturnsPermitEarly.is_planted() && self.writeback.permit.is_draining();
         let tag = self.writeback.permit.tag().filter(|_| !is_withheld);
-        self.backend.set_status(Status { tag, failures: self.changes.late_failures().summary().clone() });
+        let failures = self.changes.late_failures().summary().clone();
+        self.backend.set_status(Status { tag, failures, exclusive: self.writeback.exclusive.wanted() });
+    }
+
+    /// Adds a directory to the status if its removals need that. Returns the permit under which the caller has to announce it.
+    pub fn ask_for_directory(&mut self, directory: Gfid) -> Option<Tag> {
+        let tag = self.valid_permit().filter(|tag| !tag.has_directory(directory))?;
+        if Mistake::RemovesInSharedDirectory.is_planted()
+            || !self.writeback.exclusive.ask(directory, |it| self.changes.is_queued(it))
+        {
+            return None;
+        }
+        self.set_status();
+        Some(tag)
+    }
+
+    /// Takes the nodes' answer to that status.
+    pub fn take_directory(&mut self, (directory, tag): (Gfid, Tag), offer: Option<Offer>) {
+        if self.valid_permit() == Some(tag) {
+            let is_granted = offer.is_some_and(|offer| offer.is_granted && offer.is_exclusive);
+            self.writeback.exclusive.answered(directory, is_granted, self.host.now());
+            if !is_granted {
+                // Some nodes may have granted it.
+                drop(self.announce(None));
+            }
+        }
     }
 
     pub fn take_offer(&mut self, question: Question, offer: Option<Offer>) {
@@ -96,6 +123,7 @@ impl State {
     pub(super) fn return_permit(&mut self) {
         if self.writeback.permit.is_draining() && self.changes.backlog_len() == 0 {
             self.writeback.permit.give_back();
+            self.writeback.exclusive = Exclusive::default();
             drop(self.announce(None));
         }
     }
@@ -110,6 +138,7 @@ impl State {
 
     pub(super) fn tick_writeback(&mut self, now: Instant) {
         if let Some(question) = self.valid_permit().and_then(|_| self.writeback.permit.renew(now)) {
+            self.writeback.exclusive.expire(now, |directory| self.changes.is_queued(directory));
             drop(self.announce(Some(question)));
         }
         let predicted = std::mem::take(&mut self.writeback.predicted).into_iter();

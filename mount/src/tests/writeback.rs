@@ -12,7 +12,8 @@ const PROGRAM: Caller = Caller { pid: 5, ..ME };
 /// A mount with a private directory.
 pub(super) fn private() -> (Rig, u64) {
     let (rig, room) = (Rig::with(Consistency::Coherent), Usage { bytes: 1 << 40, inodes: 1 << 30 });
-    *lock(&rig.brick.offer) = Some(Offer { is_granted: true, tag: Tag(7), now: Timestamp { sec: 200, nsec: 0 }, room });
+    *lock(&rig.brick.offer) =
+        Some(Offer { is_granted: true, tag: Tag(7), now: Timestamp { sec: 200, nsec: 0 }, room, is_exclusive: true });
     rig.fs.use_writeback();
     let made = rig.start_mkdir(ROOT, "new");
     let gfid = lock(&rig.brick.queued)[0].gfid;

@@ -11,6 +11,7 @@ use super::{Asker, SetEngine, Stop};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::writeback::Queued;
 use brickfs_records::effect::{Effect, Outcome, Step};
 use brickfs_records::keys::keys_of;
 use brickfs_records::meta::Position;
@@ -25,6 +26,8 @@ pub struct Change {
     pub(super) content: Content,
     author: Option<Asker>,
     keys: Vec<Key>,
+    /// Set if it comes from the queue of a mount with `-o writeback`.
+    pub(super) queued: Option<Queued>,
 }
 
 /// The data for the write with which a change begins.
@@ -43,7 +46,7 @@ impl Change {
     pub fn new(asker: Option<Asker>, time: Timestamp, steps: Vec<Step>, outcome: Outcome) -> Change {
         let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
         let effect = Effect { position: Position::default(), time, client, request, steps, outcome };
-        Change { keys: keys_of(&effect), effect, content: Content::None, author: asker }
+        Change { keys: keys_of(&effect), effect, content: Content::None, author: asker, queued: None }
     }
 
     /// A change that a request makes before its last one. It stores no result.
@@ -59,6 +62,11 @@ impl Change {
     /// Supplies the data for the first step.
     pub fn with(self, content: Content) -> Change {
         Change { content, ..self }
+    }
+
+    /// Supplies the request's `CallHeader::queued`.
+    pub fn with_queued(self, queued: Option<Queued>) -> Change {
+        Change { queued, ..self }
     }
 
     /// The request that causes it. `None` for the set's own work and for its parts of other sets' transactions.

@@ -12,6 +12,7 @@ mod edited_bricks;
 mod failover;
 mod fencing;
 mod file_handles;
+mod full_volumes;
 mod image_heals;
 mod inheritance;
 mod leases;

@@ -10,21 +10,21 @@ use brickfs_common::fop::Making;
 use brickfs_common::quota::Limits;
 use std::time::Duration;
 
-fn mount(stage: &Stage) -> Mount {
+pub(super) fn mount(stage: &Stage) -> Mount {
     mount_with(stage, Options { has_writeback: true, ..Options::REMOTE })
 }
 
-fn private_directory(stage: &Stage, mount: &Mount, entry: Entry) -> ObjectRef {
+pub(super) fn private_directory(stage: &Stage, mount: &Mount, entry: Entry) -> ObjectRef {
     object_of(stage.block_on(mount.make(mkdir(entry))).unwrap())
 }
 
 /// Holds the changes that the mount sends from now on.
-fn hold_changes(stage: &Stage, mount: &Mount) -> Rule {
+pub(super) fn hold_changes(stage: &Stage, mount: &Mount) -> Rule {
     let host = mount.host();
     stage.hold(move |it: Envelope| it.from == host && matches!(it.body, Body::Call(_, fop) if fop.is_mutation()))
 }
 
-fn write_file(stage: &Stage, mount: &Mount, entry: Entry, data: &[u8]) -> Result<ObjectRef, Errno> {
+pub(super) fn write_file(stage: &Stage, mount: &Mount, entry: Entry, data: &[u8]) -> Result<ObjectRef, Errno> {
     stage.block_on(async {
         let (attr, file) = mount.create(entry).await?;
         mount.write(file, 0, data).await.and(mount.close(file).await).map(|()| object_of(attr))
@@ -103,13 +103,55 @@ fn a_mount_that_outstays_its_lease_overwrites_nothing() {
 
 #[test]
 fn a_late_removal_spares_a_file_that_was_replaced() {
-    play(volume(2, 2), |stage| {
+    play(volume(1, 2), |stage| {
         let (mount, new) = (mount(stage), stage.create((ROOT, "new")));
         let (_, held) = held_removal(stage, &mount, (ROOT, "file"));
+        // This waits until the mount's permit is overdue.
         stage.run(rename((ROOT, "new"), (ROOT, "file")));
         stage.release(held);
         assert_eq!((stage.block_on(mount.fsync_dir(ROOT)), stage.find((ROOT, "file"))), (Ok(()), Ok(new)));
     });
+}
+
+/// Whether another client finds a file whose removal has returned. rsync would not copy it again then.
+fn is_found_after_removal(scenario: Scenario, fails_over: bool) -> bool {
+    play(scenario, |stage| {
+        let (mount, entry) = (mount(stage), (stage.mkdir((ROOT, "site")), "file"));
+        let (_, held) = held_removal(stage, &mount, entry);
+        stage.sleep(2_000);
+        if fails_over {
+            stage.kill(0);
+        }
+        let looks = stage.start(lookup(entry));
+        stage.sleep(8_000);
+        stage.release(held);
+        assert_eq!(stage.block_on(mount.fsync_dir(entry.0)), Ok(()));
+        stage.errno(&looks) != Some(Errno::ENOENT)
+    })
+}
+
+#[test]
+fn other_clients_wait_for_a_queued_removal() {
+    assert!(!is_found_after_removal(volume(3, 2), false) && !is_found_after_removal(volume(1, 3), true));
+    assert!(Mistake::RemovesInSharedDirectory.during(|| is_found_after_removal(volume(1, 1), false)));
+}
+
+#[test]
+fn no_removal_is_queued_in_a_directory_that_another_mount_has_cached() {
+    let is_stale = || {
+        play(volume(2, 1), |stage| {
+            let (mount, entry) = (mount(stage), (stage.mkdir((ROOT, "site")), "file"));
+            let other = stage.block_on(Mount::new(&stage.cluster, Scenario::CLIENTS + 1, Options::REMOTE));
+            stage.create(entry);
+            stage.block_on(async {
+                other.look_up(entry).await.unwrap();
+                mount.stat(entry.0).await.unwrap();
+                mount.change(unlink(entry)).await.unwrap();
+                other.look_up(entry).await.is_ok()
+            })
+        })
+    };
+    assert!(!is_stale() && Mistake::RemovesInSharedDirectory.during(is_stale));
 }
 
 fn is_spared_after(used: impl Fn(ObjectRef) -> Fop) -> bool {

@@ -98,6 +98,10 @@ impl<'a> Unpacker<'a> {
 
     pub async fn step(&self, mount: &Mount, other: &Mount) -> Result<(), String> {
         let before = mount.fs.late_failures().count;
+        if before > 0 {
+            // The mount refuses removals until a sync has reported a failed copy.
+            mount.fsync_dir(self.directory).await.ok();
+        }
         let result = self.use_tree(mount, other).await;
         let (failures, may_lose) = (mount.fs.late_failures(), self.cluster.manager.any_may_lose());
         let has_cause = may_lose || self.expects_failure.get() || failures.first.ends_with("EROFS");

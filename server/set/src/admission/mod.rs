@@ -6,10 +6,12 @@
 //! | `rules` | the `Rule` trait, and one file for each reason to delay, refuse or watch changes |
 //! | `queue` | the parked requests of a set, in order |
 //! | `space` | the free space that the space rule goes by |
+//! | `queued_room` | room for the changes that mounts with `-o writeback` have queued |
 //! | `transit`, `handovers` | the moving objects that the move rule goes by, and the changes of that state |
 
 mod handovers;
 mod queue;
+pub mod queued_room;
 pub mod rules;
 pub mod space;
 pub mod transit;

@@ -214,9 +214,15 @@ pub fn measure_capacity(set: &SetEngine) -> Result<Capacity, Stop> {
 
 /// Whether records that the set could do without would leave half of its reserve on every replica.
 pub fn can_afford(set: &SetEngine, growth: Growth) -> Result<bool, Stop> {
-    let (own, capacity) = (measure(set)?.space.free(set.admission.reserve_percent, true), capacity(set)?);
+    measure(set).and_then(|_| leaves_half_reserve(set, growth))
+}
+
+/// The same for any growth, by the cached figures.
+pub(super) fn leaves_half_reserve(set: &SetEngine, growth: Growth) -> Result<bool, Stop> {
+    let (own, capacity) = (figures(set)?.space.free(set.admission.reserve_percent, true), capacity(set)?);
     Ok(capacity.free_inodes >= growth.inodes + own.reserve_inodes / 2
-        && (capacity.available_bytes >= growth.bytes + own.reserve_bytes / 2 || capacity.total_bytes == 0))
+        && (capacity.available_bytes >= growth.bytes.saturating_add(own.reserve_bytes / 2)
+            || capacity.total_bytes == 0))
 }
 
 /// Checks and counts the space for an object that another set is about to put here in several steps.

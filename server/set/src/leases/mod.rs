@@ -5,6 +5,7 @@ mod permits;
 pub mod recalls;
 mod recent;
 mod table;
+mod visits;
 
 pub use table::{Application, Table};
 
@@ -12,7 +13,6 @@ use crate::{Retry, Stop};
 use brickfs_common::activity::LeaseCounts;
 use brickfs_common::ids::{ClientId, Gfid};
 use brickfs_common::leases::Recall;
-use brickfs_common::writeback::Tag;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use table::{Limits, RecallId};
@@ -129,7 +129,12 @@ impl Leases {
 
     /// See `Permits::owner_of`.
     pub fn owner_of(&self, directory: Gfid, user: ClientId) -> Option<ClientId> {
-        Tag::of_directory(directory).and_then(|_| self.lock().table.permits.owner_of(directory, user))
+        self.lock().table.permits.owner_of(directory, user)
+    }
+
+    /// See `Table::visit`.
+    pub fn visit(&self, directory: Gfid, user: ClientId) {
+        self.lock().table.visit(directory, user);
     }
 
     /// The counts of the shard.

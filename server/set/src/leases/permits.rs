@@ -13,18 +13,39 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{ClientId, Gfid};
 use brickfs_common::writeback::Tag;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// Most mounts that are remembered to have ended with a permit.
 const ABANDONED_MAX: usize = 1024;
 /// Most opens that are remembered for the removals that they may have overtaken.
 const OPENS_MAX: usize = 16_384;
+/// Time for a change that has waited for all permits to run, before a mount gets a new one.
+const SUSPENDED_FOR: Duration = Duration::from_secs(2);
+/// A mount that keeps a recalled permit for this long loses its exclusive directories and the space for its queue.
+const OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
 struct Permit {
     tag: Tag,
     is_recalled: bool,
+    /// The first tick after the recall.
+    recalled_at: Option<Instant>,
+    is_overdue: bool,
+    exclusive: Vec<Gfid>,
     /// Dropping them ends the waits.
     waiters: Vec<oneshot::Sender<()>>,
+}
+
+impl Permit {
+    fn new(tag: Tag) -> Permit {
+        let (is_recalled, recalled_at, is_overdue, exclusive, waiters) = Default::default();
+        Permit { tag, is_recalled, recalled_at, is_overdue, exclusive, waiters }
+    }
+
+    fn needs_room(&self) -> bool {
+        self.tag.allows_directories() && !self.is_overdue
+    }
 }
 
 /// See the module.
@@ -32,6 +53,9 @@ struct Permit {
 pub struct Permits {
     held: BTreeMap<ClientId, Permit>,
     by_tag: BTreeSet<(Tag, ClientId)>,
+    /// The owner of each exclusive directory.
+    exclusive: BTreeMap<Gfid, ClientId>,
+    suspended_until: Option<Instant>,
     abandoned: BTreeSet<ClientId>,
     /// The clients of the last process that have neither reconnected nor lost their lease.
     pub expected: BTreeSet<ClientId>,
@@ -48,7 +72,7 @@ impl Permits {
         let tag = tag.map(|tag| tag.granted_to(client));
         if self.held.get(&client).map(|permit| permit.tag) != tag {
             self.end(client);
-            self.held.extend(tag.map(|tag| (client, Permit { tag, is_recalled: false, waiters: Vec::new() })));
+            self.held.extend(tag.map(|tag| (client, Permit::new(tag))));
             self.by_tag.extend(tag.map(|tag| (tag, client)));
         }
         self.held.get(&client).is_none_or(|permit| !permit.is_recalled)
@@ -57,6 +81,59 @@ impl Permits {
     fn end(&mut self, client: ClientId) {
         if let Some(permit) = self.held.remove(&client) {
             self.by_tag.remove(&(permit.tag, client));
+            permit.exclusive.iter().for_each(|directory| _ = self.exclusive.remove(directory));
+        }
+    }
+
+    /// Replaces a mount's exclusive directories. It gets no new one that `is_cached` by another mount. Returns whether it
+    /// has them all.
+    pub(super) fn set_exclusive(
+        &mut self,
+        client: ClientId,
+        wanted: &[Gfid],
+        is_cached: impl Fn(Gfid) -> bool,
+    ) -> bool {
+        let Some(permit) = self.held.get_mut(&client) else { return false };
+        let is_granted = |directory: &Gfid| match self.exclusive.get(directory) {
+            Some(owner) => *owner == client,
+            None => !permit.is_recalled && !is_cached(*directory),
+        };
+        let granted: Vec<Gfid> = wanted.iter().copied().filter(is_granted).collect();
+        permit.exclusive.iter().for_each(|directory| _ = self.exclusive.remove(directory));
+        self.exclusive.extend(granted.iter().map(|directory| (*directory, client)));
+        permit.exclusive = granted;
+        permit.exclusive.len() == wanted.len()
+    }
+
+    /// Whether a mount may have queued creates and writes.
+    pub fn needs_room(&self, client: ClientId) -> bool {
+        self.held.get(&client).is_some_and(Permit::needs_room)
+    }
+
+    /// The number of such mounts.
+    pub fn queue_count(&self) -> u64 {
+        self.held.values().filter(|permit| permit.needs_room()).count() as u64
+    }
+
+    /// Stops granting permits for a while. Returns the mounts whose permits have not been recalled yet.
+    pub(super) fn suspend(&mut self, now: Instant) -> Vec<ClientId> {
+        self.suspended_until = Some(now + SUSPENDED_FOR);
+        self.held.iter().filter(|(_, permit)| !permit.is_recalled).map(|(client, _)| *client).collect()
+    }
+
+    /// Whether permits are refused because a disk is nearly full.
+    pub fn is_suspended(&self) -> bool {
+        self.suspended_until.is_some()
+    }
+
+    /// Ends a suspension, and keeps a mount that ignores its recall from blocking others for ever.
+    pub(super) fn tick(&mut self, now: Instant) {
+        self.suspended_until = self.suspended_until.filter(|until| now < *until);
+        for permit in self.held.values_mut().filter(|permit| permit.is_recalled) {
+            permit.is_overdue = now >= *permit.recalled_at.get_or_insert(now) + OVERDUE_AFTER;
+            if permit.is_overdue {
+                permit.exclusive.drain(..).for_each(|directory| _ = self.exclusive.remove(&directory));
+            }
         }
     }
 
@@ -69,8 +146,11 @@ impl Permits {
         self.held.contains_key(&client)
     }
 
-    /// The mount other than `user` to which a directory is private.
+    /// The mount other than `user` to which a directory is private or exclusive.
     pub fn owner_of(&self, directory: Gfid, user: ClientId) -> Option<ClientId> {
+        if let Some(owner) = self.exclusive.get(&directory).filter(|owner| **owner != user) {
+            return Some(*owner);
+        }
         let tag = Tag::of_directory(directory)?;
         let owners = self.by_tag.range((tag, ClientId([0; 16]))..=(tag, ClientId([u8::MAX; 16])));
         let expected = self.expected.iter().copied().filter(|client| tag.granted_to(*client) == tag);
@@ -133,6 +213,22 @@ mod tests {
         assert_eq!((owners(&permits), ended.try_recv()), ([None, Some(OWNER)], Err(TryRecvError::Empty)));
         assert!(permits.note_status(OWNER, Some(Tag::new(8))));
         assert_eq!((owners(&permits), ended.try_recv()), ([None, None], Err(TryRecvError::Closed)));
+    }
+
+    #[test]
+    fn an_exclusive_directory_has_one_owner_who_cannot_keep_it_for_ever() {
+        let (mut permits, directory, now) = (Permits::default(), Gfid([3; 16]), Instant::now());
+        permits.note_status(OWNER, Some(Tag::new(7)));
+        permits.note_status(OTHER, Some(Tag::new(8).without_directories()));
+        assert!(!permits.set_exclusive(OWNER, &[directory], |_| true));
+        assert_eq!([OWNER, OTHER].map(|mount| permits.set_exclusive(mount, &[directory], |_| false)), [true, false]);
+        drop(permits.recall(OWNER));
+        permits.tick(now);
+        assert!(permits.set_exclusive(OWNER, &[directory], |_| true), "it still has queued removals");
+        assert_eq!((permits.owner_of(directory, OTHER), permits.queue_count()), (Some(OWNER), 1));
+        permits.tick(now + OVERDUE_AFTER);
+        assert!(!permits.set_exclusive(OWNER, &[directory], |_| false));
+        assert_eq!((permits.owner_of(directory, OTHER), permits.queue_count()), (None, 0));
     }
 
     #[test]

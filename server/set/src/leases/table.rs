@@ -11,10 +11,12 @@
 
 use super::permits::Permits;
 use super::recent::Recent;
+use super::visits::Visits;
 use brickfs_common::activity::LeaseCounts;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{ClientId, Gfid, SetId};
 use brickfs_common::leases::{Cause, Grant, Lease, LeaseKey, Recall, TERM};
+use brickfs_common::writeback::Status;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -79,6 +81,7 @@ struct Mount {
     accesses: BTreeSet<u64>,
     counts: LeaseCounts,
     sets: BTreeMap<SetId, Holder>,
+    visits: Visits,
 }
 
 /// One mount on one set.
@@ -264,6 +267,25 @@ impl Table {
         Some((client, set, number))
     }
 
+    /// A client is about to use the names in a directory.
+    pub fn visit(&mut self, directory: Gfid, user: ClientId) {
+        if let Some(mount) = self.mounts.get_mut(&user) {
+            mount.visits.add(directory);
+        }
+    }
+
+    /// Takes a mount's status. Returns whether its permit is still valid, and whether it has all its exclusive directories.
+    pub fn note_status(&mut self, client: ClientId, status: &Status) -> (bool, bool) {
+        let Table { permits, mounts, .. } = self;
+        let is_cached = |directory: Gfid| mounts.iter().any(|(id, it)| *id != client && it.visits.may_have(directory));
+        (permits.note_status(client, status.tag), permits.set_exclusive(client, &status.exclusive, is_cached))
+    }
+
+    /// Recalls all permits, and grants none for a while.
+    pub fn suspend_permits(&mut self, now: Instant) {
+        self.permits.suspend(now).into_iter().for_each(|client| drop(self.recall_permit(client, now)));
+    }
+
     /// Recalls a mount's permit, and returns a channel that closes when it has ended. A mount that has never had a lease
     /// here learns of that from the answer to its next status.
     pub fn recall_permit(&mut self, client: ClientId, now: Instant) -> oneshot::Receiver<()> {
@@ -363,6 +385,7 @@ impl Table {
 
     /// Ends the waits for mounts whose terms are over.
     pub fn tick(&mut self, now: Instant) {
+        self.permits.tick(now);
         self.contended.retain(|_, until| now < *until);
         self.awaited.retain(|(client, ..), awaited| {
             if let Some(mount) = self.mounts.get_mut(client).filter(|_| awaited.until <= now) {

@@ -2,6 +2,7 @@
 //! work always pass. The rule only asks for surveys; `volume::quotas::surveys` makes them.
 
 use super::allowance::{Allowance, Decision, Start};
+use crate::admission::queued_room::{QUOTA_OVERDRAFT, allow_overdraft};
 use crate::admission::rules::{Obstacle, Rule, Verdict};
 use crate::commit::Change;
 use crate::{SetEngine, Stop};
@@ -149,7 +150,11 @@ impl Rule for QuotaLimits {
         let fresh_from = state.askers.get(&asker).copied().unwrap_or(state.surveys_begun + 1);
         // A single set surveys at once: for the usage, and then perhaps for a reservation.
         for _ in 0..3 {
-            match decide(set, project, growth, fresh_from) {
+            let mut decision = decide(set, project, growth, fresh_from, Usage::NONE);
+            if decision == Decision::Refuse && allow_overdraft(set, change) {
+                decision = decide(set, project, growth, fresh_from, QUOTA_OVERDRAFT);
+            }
+            match decision {
                 Decision::Allow => return Ok(()),
                 Decision::Refuse => return Err(Errno::EDQUOT.into()),
                 Decision::Survey if set.quotas.sets > 1 => break,
@@ -181,10 +186,14 @@ fn limited(table: &Quotas, project: Project) -> impl Iterator<Item = (Project, L
     table.chain(project).map(|(project, quota)| (project, quota.limits)).filter(|it| it.1 != Limits::default())
 }
 
-fn decide(set: &mut SetEngine, project: Project, growth: Usage, fresh_from: u64) -> Decision {
+fn decide(set: &mut SetEngine, project: Project, growth: Usage, fresh_from: u64, overdraft: Usage) -> Decision {
     let super::QuotaState { table, sets, limits: state, .. } = &mut set.quotas;
     let decide = |(project, limits): (Project, Limits)| {
         let slack = if *sets > 1 { limits.slack(*sets) } else { Limits::default().slack(1) };
+        let limits = Limits {
+            bytes: limits.bytes.map(|limit| limit.saturating_add(overdraft.bytes)),
+            inodes: limits.inodes.map(|limit| limit.saturating_add(overdraft.inodes)),
+        };
         state.allowances.entry(project).or_default().decide((limits, slack), growth, fresh_from)
     };
     let decisions: Vec<Decision> = limited(table, project).map(decide).collect();

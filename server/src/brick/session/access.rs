@@ -121,7 +121,8 @@ impl Access {
         if self.grant.client.read_only || self.grant.client.squash_root {
             *status = None;
         }
-        if let Some(status) = status.as_mut().filter(|_| self.is_enciphered()) {
+        if let (Some(status), Some(cipher)) = (status.as_mut(), &self.cipher) {
+            status.exclusive.iter_mut().for_each(|gfid| *gfid = cipher.decipher(*gfid));
             status.tag = status.tag.map(Tag::without_directories);
         }
     }

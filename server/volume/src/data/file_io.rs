@@ -11,6 +11,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, FopReply, ObjectRef, WriteFlags};
 use brickfs_common::ids::Gfid;
 use brickfs_common::volume_spec::{Atime, ReadCheck};
+use brickfs_common::writeback::Queued;
 use brickfs_records::effect::{Outcome, Step};
 use brickfs_set::commit::Change;
 use brickfs_set::effects::Write;
@@ -133,14 +134,14 @@ pub fn read(state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u6
 /// Writes, unless the file would grow past a write of the same client that has just found no space (`gaps`).
 pub fn write(
     state: &mut State,
-    asker: Asker,
+    (asker, queued): (Asker, Option<Queued>),
     object: ObjectRef,
     offset: u64,
     data: &Bytes,
     flags: WriteFlags,
 ) -> Result<FopReply, Stop> {
     if flags.append || state.map.stripes.is_some() {
-        return store_write(state, asker, object, offset, data, flags);
+        return store_write(state, (asker, queued), object, offset, data, flags);
     }
     let (writer, range) = ((asker.client, object.gfid), offset..offset.saturating_add(data.len() as u64));
     if let Some((gap_end, error)) = state.gaps.skipped_by(writer, &range)
@@ -148,7 +149,7 @@ pub fn write(
     {
         return Err(error.into());
     }
-    let written = store_write(state, asker, object, offset, data, flags);
+    let written = store_write(state, (asker, queued), object, offset, data, flags);
     if let Err(Stop::Failed(error @ (Errno::ENOSPC | Errno::EDQUOT))) = written
         && stored_size(state, object).is_ok_and(|size| size < range.end)
     {
@@ -163,7 +164,7 @@ fn stored_size(state: &mut State, object: ObjectRef) -> Result<u64, Stop> {
 
 fn store_write(
     state: &mut State,
-    asker: Asker,
+    (asker, queued): (Asker, Option<Queued>),
     object: ObjectRef,
     offset: u64,
     data: &Bytes,
@@ -184,7 +185,7 @@ fn store_write(
     let write = Write { gfid: object.gfid, offset, data, is_append: flags.append };
     let outcome = Outcome { written: Some((length, offset)), ..of(object) };
     let time = state.now();
-    state.commit_change(object.home, Change::write(Some(asker), time, write, outcome))?;
+    state.commit_change(object.home, Change::write(Some(asker), time, write, outcome).with_queued(queued))?;
     let answer = Answer::Written { count: length, offset };
     // This is probably all of a new file, and its mount can keep the attributes under the lease from the create.
     let is_small_file = offset == 0 && length <= CONTENT_MAX_BYTES && state.map.stripes.is_none();

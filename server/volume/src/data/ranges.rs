@@ -100,7 +100,7 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
             let piece = length.min(REPLICATED_BYTES_MAX) as usize;
             let checksums = state.set(source.object.home)?.disk().checksums();
             let data = read_or_mark(checksums, &*from, source.object.gfid, (source.offset, piece))?;
-            file_io::write(state, ask.asker, target.object, target.offset, &data, WriteFlags::default())?;
+            file_io::write(state, (ask.asker, None), target.object, target.offset, &data, WriteFlags::default())?;
             data.len() as u32
         }
         true => copy_logged(state, ask, target, source, length as u32)?,

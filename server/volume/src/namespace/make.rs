@@ -17,6 +17,7 @@ use brickfs_common::name::Name;
 use brickfs_common::stripes::is_partial;
 use brickfs_common::writeback::{Queued, complete_gfid};
 use brickfs_records::effect::{Claim, Effect, NewObject, Outcome, Place, Step};
+use brickfs_set::commit::Change;
 use brickfs_set::{Look, Retry, Stop};
 use brickfs_store::BrickStore;
 
@@ -188,7 +189,8 @@ fn try_make(state: &mut State, set: SetId, order: &Order<'_>, denied: Option<(Cl
     steps.extend(state.set(set)?.touch_steps(&[(parent, subdirs_delta)])?);
     let outcome = Outcome { object: known(made), parent: known(order.parent), ..Outcome::default() };
     let time = state.now();
-    let effect = state.commit(set, Some(order.ask.asker), time, steps, outcome)?;
+    let change = Change::new(Some(order.ask.asker), time, steps, outcome).with_queued(order.ask.queued);
+    let effect = state.commit_change(set, change)?;
     if let Making::File { open: true, .. } = order.making {
         state.clients.note_open(order.ask.asker, made.gfid, set);
     }

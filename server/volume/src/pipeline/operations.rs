@@ -85,7 +85,7 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         }
         Fop::Write { object, offset, data, flags } => {
             let written = writeback::check_unchanged(&mut state, ask, *object)
-                .and_then(|()| file_io::write(&mut state, asker, *object, *offset, data, *flags));
+                .and_then(|()| file_io::write(&mut state, (asker, ask.queued), *object, *offset, data, *flags));
             // The next queued change of the file names its ctime.
             let attr = ask.queued.and_then(|_| state.attr_at_home(*object).ok());
             written.map(|reply| FopReply { attr: attr.or(reply.attr), ..reply })

@@ -51,8 +51,8 @@ pub fn accept(volume: &Volume, node: NodeId, hello: &Hello, owner: Option<Owner>
         note_client(&mut state, hello);
     }
     take_announced(&mut state, hello, owner.map(|it| it.id), reclaim);
-    let tag = hello.writeback.as_ref().and_then(|status| status.tag);
-    state.clients.leases.with(|table| table.permits.note_status(hello.client, tag));
+    let status = hello.writeback.clone().unwrap_or_default();
+    state.clients.leases.with(|table| table.note_status(hello.client, &status));
     Ok(Accepted { arrivals: holders::arrivals_for(&mut state, hello.client), ..accepted })
 }
 

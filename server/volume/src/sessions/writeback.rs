@@ -1,5 +1,5 @@
 //! The server's side of `-o writeback` (`docs/internals/writeback.md`): grants permits, keeps other clients out of private
-//! directories until their changes have arrived, and refuses a late change of another mount's file.
+//! and exclusive directories until their changes have arrived, and refuses a late change of another mount's file.
 
 use super::leases;
 use crate::request::Request;
@@ -13,6 +13,7 @@ use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::min_free_percent;
 use brickfs_common::writeback::{Offer, Status, Tag};
 use brickfs_set::Stop;
+use brickfs_set::admission::queued_room;
 use brickfs_set::admission::space::{self, Level};
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -33,11 +34,17 @@ const EXPECTED_POLL: Duration = Duration::from_millis(50);
 
 /// Takes a mount's status, and answers with an `Offer`.
 pub fn answer_status(state: &mut State, ask: &Ask, status: &Status) -> FopReply {
-    let is_valid = state.clients.leases.with(|table| table.permits.note_status(ask.asker.client, status.tag));
-    let is_allowed = state.world.cluster_version() >= CLUSTER_VERSION_0_4 && !state.options.is_read_only;
+    let (is_valid, is_exclusive) = state.clients.leases.with(|table| table.note_status(ask.asker.client, status));
+    let is_suspended = state.clients.leases.with(|table| table.permits.is_suspended());
+    if is_suspended {
+        // A change may have waited for this permit.
+        state.bricks().for_each(|engine| engine.wake_parked());
+    }
+    let is_allowed =
+        state.world.cluster_version() >= CLUSTER_VERSION_0_4 && !state.options.is_read_only && !is_suspended;
     let tag = status.tag.map_or(Tag(0), |tag| tag.granted_to(ask.asker.client));
     let unlimited = Usage { bytes: u64::MAX, inodes: u64::MAX };
-    let mut offer = Offer { is_granted: is_valid && is_allowed, tag, now: state.now(), room: unlimited };
+    let mut offer = Offer { is_granted: is_valid && is_allowed, tag, now: state.now(), room: unlimited, is_exclusive };
     for set in led_sets(state) {
         let (is_granted, room) = (leases::may_grant(state, set), room_of(state, set).unwrap_or_default());
         offer = offer.and(Offer { is_granted, room, ..offer });
@@ -53,17 +60,23 @@ fn led_sets(state: &mut State) -> Vec<SetId> {
 /// `None` if a set sends its new objects elsewhere, so that a mount cannot predict their homes.
 fn room_of(state: &mut State, set: SetId) -> Option<Usage> {
     let least = min_free_percent(&state.map.options);
+    let others = state.clients.leases.with(|table| table.permits.queue_count()).saturating_sub(1);
     let capacity = space::capacity(state.brick(set)?).ok().filter(|it| it.level(least) == Level::Ample)?;
+    let capacity = capacity.after(queued_room::for_queues(others));
     Some(Usage { bytes: capacity.spare_bytes, inodes: capacity.spare_inodes })
 }
 
-/// Recalls the permit under which another mount has made a directory that a request uses. Returns the wait for its end.
+/// Recalls the permit of another mount whose private or exclusive directory a request uses. Returns the wait for its end.
 pub fn wait_for_owners(request: &Request) -> Option<BoxFuture<Result<(), Stop>>> {
     // `ls -l` of the directory above uses nothing inside.
     if matches!(request.fop, Fop::GetAttr { .. } | Fop::GetXattr { .. } | Fop::ListXattr { .. }) {
         return None;
     }
     let (leases, objects) = (request.volume.leases(), request.fop.objects().into_iter().flatten());
+    if !request.fop.goes_to_home() || matches!(request.fop, Fop::Link { .. }) {
+        // This comes first, so that no directory becomes exclusive between the check and the reply.
+        objects.clone().for_each(|it| leases.visit(it.gfid, request.client));
+    }
     let owners: Vec<ClientId> = objects.filter_map(|it| leases.owner_of(it.gfid, request.client)).collect();
     if owners.is_empty() {
         return None;

@@ -254,7 +254,7 @@ fn act(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, 
         }
         Action::Write { number, offset, data } if found.record.number <= *number => {
             check_overwrite(volume, state, piece, (*offset, offset.saturating_add(data.len() as u64)))?;
-            file_io::write(state, NO_CLIENT, piece, *offset, data, WriteFlags::default())?;
+            file_io::write(state, (NO_CLIENT, None), piece, *offset, data, WriteFlags::default())?;
         }
         Action::Resize { .. } | Action::ResizeUnsynced { .. } | Action::Write { .. } => {}
         Action::Check { .. } | Action::Disks | Action::Permit => {}

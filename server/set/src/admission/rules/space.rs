@@ -5,7 +5,8 @@
 //! backup that uses its reserve for an overwrite reports that, and the primary refuses overwrites until there is room.
 
 use super::{PeerAccess, Rule, Verdict};
-use crate::admission::space::{OBJECT_BYTES, check_records, check_space, count_growth, wait_for_inodes};
+use crate::admission::queued_room::{allow_overdraft, leave_room};
+use crate::admission::space::{OBJECT_BYTES, can_afford, check_records, check_space, count_growth, wait_for_inodes};
 use crate::commit::Change;
 use crate::replication::disks;
 use crate::{SetEngine, Stop};
@@ -34,10 +35,13 @@ impl Rule for FreeSpace {
 
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
         for step in change.steps() {
-            if let Some(growth) = growth_of(set, change, step)
-                && let Err(full) = check_space(set, growth)
-                && !fits_in_place(set, step)?
-            {
+            let Some(growth) = growth_of(set, change, step) else { continue };
+            let Err(full) = check_space(set, growth) else {
+                leave_room(set, change, growth)?;
+                continue;
+            };
+            let fits = fits_in_place(set, step)? || allow_overdraft(set, change) && can_afford(set, growth)?;
+            if !fits {
                 return Err(full.into());
             }
         }
