@@ -215,6 +215,11 @@ impl<A> WriteQueues<A> {
 
     /// Takes a write, and widens its inode's window by the bytes that the network holds (`Volume::path_bytes`).
     pub fn push_on_path(&mut self, write: Write<A>, path_bytes: usize, now: Instant) -> Vec<Action<A>> {
+        self.push_within(write, WINDOW_BYTES.saturating_add(path_bytes), now)
+    }
+
+    /// Takes a write, and sets its inode's window. Less than 128 KiB always fit, so that small writes can be merged.
+    pub fn push_within(&mut self, write: Write<A>, window_bytes: usize, now: Instant) -> Vec<Action<A>> {
         self.next_number += 1;
         let size = write.data.len();
         let ino = write.ino;
@@ -222,7 +227,7 @@ impl<A> WriteQueues<A> {
         let plugs = write.answered == Answered::Plugged && self.total_bytes + size <= TOTAL_BYTES;
         let mut actions = if plugs && self.plugged == Some(ino) { Vec::new() } else { self.unplug() };
         let queue = self.queues.entry(ino).or_insert_with(|| Queue::new(ino));
-        queue.path_bytes = path_bytes;
+        queue.window_bytes = window_bytes;
         if plugs && queue.is_empty() {
             (queue.is_plugged, self.plugged) = (true, Some(ino));
         }
@@ -238,6 +243,11 @@ impl<A> WriteQueues<A> {
             }
         }
         actions
+    }
+
+    /// The bytes that an inode has queued and in flight.
+    pub fn queued_bytes(&self, ino: u64) -> usize {
+        self.queues.get(&ino).map_or(0, Queue::bytes)
     }
 
     /// The size of an inode's plugged write, if nothing else is queued for it.

@@ -73,8 +73,8 @@ pub struct Queue<A> {
     bytes: usize,
     /// Nothing of it has been sent, and nothing is while it has one small write.
     pub is_plugged: bool,
-    /// Bytes by which its window exceeds `WINDOW_BYTES`.
-    pub path_bytes: usize,
+    /// With more bytes than this, it is full.
+    pub window_bytes: usize,
 }
 
 impl<A> Queue<A> {
@@ -90,7 +90,7 @@ impl<A> Queue<A> {
             handles: Vec::new(),
             bytes: 0,
             is_plugged: false,
-            path_bytes: 0,
+            window_bytes: WINDOW_BYTES,
         }
     }
 
@@ -107,7 +107,7 @@ impl<A> Queue<A> {
     /// Whether further writes are answered only when there is room.
     pub fn is_full(&self) -> bool {
         let count = self.flights.len() + self.waiting.len() + self.changes.count();
-        self.bytes.saturating_sub(self.path_bytes) > WINDOW_BYTES || count > WINDOW_WRITES
+        (self.bytes > self.window_bytes && self.bytes >= HELD_BYTES) || count > WINDOW_WRITES
     }
 
     /// Whether nothing is left of it.

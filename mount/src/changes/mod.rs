@@ -10,6 +10,7 @@
 //! |---|---|
 //! | `WriteQueues` | when a queued write is sent, merged or answered |
 //! | `backlog`, `claims` | when a change is sent whose program was answered at once (`-o writeback`) |
+//! | `pace` | how far a writer may run ahead of the servers |
 //! | `order` | what an operation has to wait for |
 //! | `durability` | whether acknowledged changes are durable or lost |
 //! | `reports`, `late_failures`, `incomplete` | which call gets the error of a change that its program believes done |
@@ -22,6 +23,7 @@ mod durability;
 mod incomplete;
 mod late_failures;
 mod order;
+mod pace;
 mod reports;
 
 use crate::tables::Tables;
@@ -105,6 +107,7 @@ impl SyncPoint {
 /// See the module.
 pub struct Changes<W> {
     writes: WriteQueues<W>,
+    pace: pace::Pace,
     actions: VecDeque<Action<W>>,
     /// By inode and lock owner: the number of unanswered unlocks, and the requests that wait for them. Each of those blocks
     /// a thread of a program, which limits their number.
@@ -119,16 +122,23 @@ pub struct Changes<W> {
 
 impl<W> Default for Changes<W> {
     fn default() -> Self {
-        let (writes, actions, unlocks, durability, reports, backlog, late_failures, incomplete) = Default::default();
-        Changes { writes, actions, unlocks, durability, reports, backlog, late_failures, incomplete }
+        let (writes, pace, actions, unlocks, durability, reports, backlog, late_failures, incomplete) =
+            Default::default();
+        Changes { writes, pace, actions, unlocks, durability, reports, backlog, late_failures, incomplete }
     }
 }
 
 /// From queued to acknowledged.
 impl<W> Changes<W> {
-    /// Queues a write. `path_bytes` widens its window.
+    /// Queues a write. `path_bytes` is what the network holds.
     pub fn queue_write(&mut self, write: Write<W>, path_bytes: usize, now: Instant) {
-        self.actions.extend(self.writes.push_on_path(write, path_bytes, now));
+        let window = self.pace.window(&write, self.writes.queued_bytes(write.ino), path_bytes, now);
+        self.actions.extend(self.writes.push_within(write, window, now));
+    }
+
+    /// See `Pace::expire`.
+    pub fn expire_pace(&mut self, now: Instant) {
+        self.pace.expire(now, |ino| self.writes.queued_bytes(ino));
     }
 
     /// Queues a change of attributes behind the writes of its file. Returns false if there is no room.
@@ -296,6 +306,7 @@ impl<W> Changes<W> {
         (tables, private): (&Tables, &PrivateTrees),
         now: impl Fn() -> Instant,
     ) -> bool {
+        self.pace.observe(operation, &now);
         let is_backlogged = self.backlog.len() > 0 && self.backlogged(operation, (tables, private), now()).is_some();
         self.expedite_writes(operation, tables, now) || is_backlogged
     }

@@ -144,6 +144,7 @@ impl State {
     /// Sends what is deferred, and ends what has expired.
     pub fn tick(&mut self, now: Instant) {
         self.send_deferred();
+        self.changes.expire_pace(now);
         self.expire_moved_dirs(now);
         self.expire_gateway_pages(now);
         self.expire_pins(now);

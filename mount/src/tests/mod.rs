@@ -17,6 +17,7 @@ mod locks;
 mod losses;
 mod made;
 mod opens;
+mod pace;
 mod ranges;
 mod restarts;
 mod writeback;
