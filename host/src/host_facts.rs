@@ -25,6 +25,9 @@ pub const NO_JOURNAL: &str = "x-brickfs.no-journal";
 /// Directories whose inspection has timed out and is still blocked. They get no further threads.
 static BLOCKED: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
 
+/// The oldest Linux that is known to keep a cached FUSE name, and the mounts on it, whatever error its lookup gives.
+pub const KEEPS_NAMES_SINCE: (u32, u32) = (7, 3);
+
 /// The release of the running kernel.
 pub fn kernel_release() -> String {
     rustix::system::uname().release().to_string_lossy().into_owned()

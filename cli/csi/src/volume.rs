@@ -28,7 +28,9 @@ impl<T, E: Into<io::Error>> OrStatus<T> for Result<T, E> {
         self.map_err(|error| {
             let error = error.into();
             let code = match Errno::from_io_error(&error) {
-                Some(Errno::NOTCONN | Errno::CONNABORTED | Errno::IO | Errno::STALE) => Code::Unavailable,
+                Some(Errno::NOTCONN | Errno::CONNABORTED | Errno::IO | Errno::NOMEM | Errno::STALE) => {
+                    Code::Unavailable
+                }
                 Some(Errno::NOSPC | Errno::DQUOT) => Code::ResourceExhausted,
                 Some(Errno::NOENT | Errno::NOTDIR | Errno::NOTEMPTY | Errno::ROFS) => Code::FailedPrecondition,
                 _ => Code::Internal,

@@ -1,6 +1,7 @@
 //! The FUSE adapter: decodes, calls the file system, replies. fuser's types stop here.
 
 mod convert;
+mod failed_lookups;
 mod file_handles;
 mod lock_waits;
 mod replies;
@@ -14,6 +15,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::PIECE_BYTES;
 use brickfs_mount::{BACKGROUND_MAX, Consistency, Fs, Listing};
 use convert::caller;
+use failed_lookups::FailedLookups;
 use file_handles::FileHandles;
 use fuser::{FileHandle, InitFlags, KernelConfig, Request};
 use lock_waits::LockWaits;
@@ -47,6 +49,7 @@ pub struct Mount {
     added_open_flags: i32,
     /// If the mount can be exported.
     file_handles: Option<Arc<FileHandles>>,
+    failed_lookups: Option<Arc<FailedLookups>>,
     lock_waits: LockWaits,
 }
 
@@ -66,6 +69,7 @@ impl Mount {
             added_open_flags: if plan.consistency == Consistency::Gateway { libc::O_DIRECT } else { 0 },
             maps_direct_files: false,
             short_offsets,
+            failed_lookups: FailedLookups::if_needed(),
             lock_waits: LockWaits::default(),
         }
     }

@@ -49,9 +49,16 @@ impl Filesystem for Mount {
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (caller, name, handles) = (caller(req), bytes(name), self.file_handles.clone());
-        self.run(replies::entry(reply), async move |fs| match handles {
-            Some(handles) => handles.look_up(caller, (parent.0, &name)).await,
-            None => fs.look_up(caller, (parent.0, &name)).await,
+        let failed = self.failed_lookups.clone();
+        self.run(replies::entry(reply), async move |fs| {
+            let found = match handles {
+                Some(handles) => handles.look_up(caller, (parent.0, &name)).await,
+                None => fs.look_up(caller, (parent.0, &name)).await,
+            };
+            match (found, failed) {
+                (Err(errno), Some(failed)) => Err(failed.translate(&fs, (parent.0, &name[..]), errno)),
+                (found, _) => found,
+            }
         });
     }
 

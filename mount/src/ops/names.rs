@@ -33,6 +33,14 @@ impl Fs {
         join(self.find(caller, (parent, name), cached), prefetch).await.0
     }
 
+    /// Whether the kernel may have cached a name. Only then can something be mounted on or below it.
+    pub fn may_be_cached(self: &Arc<Self>, (parent, name): (u64, &[u8])) -> bool {
+        self.with(|state| {
+            state.tables.find(state.tables.key(parent, name)).is_some()
+                || state.tables.inodes().get(parent).is_some_and(|directory| directory.has_untracked_names)
+        })
+    }
+
     async fn find(
         self: &Arc<Self>,
         caller: Caller,

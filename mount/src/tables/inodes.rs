@@ -42,6 +42,8 @@ pub struct Inode {
     pub has_locks: bool,
     /// A directory in which more than one file was locked.
     pub has_more_locks: bool,
+    /// A directory in which the kernel may have names that `Dentries` lacks: of hard links, or from before a restart.
+    pub has_untracked_names: bool,
 }
 
 /// What no inode has as directory of its name.
@@ -63,6 +65,7 @@ impl Inode {
             is_linked: true,
             has_locks: false,
             has_more_locks: false,
+            has_untracked_names: false,
         }
     }
 
@@ -149,7 +152,7 @@ impl InodeTable {
             } else if ino != ROOT_INO && ino != self.fit(object.gfid.ino()) {
                 self.aliases.insert(object.gfid, ino);
             }
-            self.inodes.insert(ino, Inode { marks, ..Inode::new(object, lookups) });
+            self.inodes.insert(ino, Inode { marks, has_untracked_names: true, ..Inode::new(object, lookups) });
         }
         self.inodes.iter().for_each(|(ino, inode)| ledger.put(inode.record(*ino)));
         self.ledger = Some(ledger);

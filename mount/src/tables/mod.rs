@@ -438,6 +438,7 @@ impl Tables {
             && old != key
         {
             self.dentries.remove(old, ino);
+            self.inodes.get_mut(old.parent).into_iter().for_each(|directory| directory.has_untracked_names = true);
         }
         self.dentries.put(key, ino);
     }

@@ -182,3 +182,15 @@ fn newer_attributes_do_not_extend_the_life_of_a_name() {
     assert_eq!(told.attr.size, 1);
     assert!(told.ttl <= Duration::from_millis(100), "{:?}", told.ttl);
 }
+
+#[test]
+fn the_kernel_may_have_cached_every_name_of_a_hard_link() {
+    let rig = Rig::with_strict(true);
+    let may_be_cached = |name: &str| rig.fs.may_be_cached((ROOT, name.as_bytes()));
+    rig.file(7);
+    assert_eq!(["file7", "link"].map(may_be_cached), [true, false]);
+    let found = rig.look_up(ROOT, "link");
+    rig.answer(with(attr(7, Kind::File, 0)));
+    found.take().unwrap();
+    assert_eq!(["file7", "link"].map(may_be_cached), [true, true]);
+}

@@ -9,6 +9,7 @@ mod consistency;
 mod copy_up;
 mod counted;
 mod directory_times;
+mod failed_lookups;
 mod failed_mounts;
 mod file_handles;
 mod gateways;

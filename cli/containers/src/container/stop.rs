@@ -39,8 +39,10 @@ pub fn stop(store: Option<PathBuf>, lxc: Lxc, name: &str, timeout: u16) -> anyho
         let container = Container::open(&Store::open(store.as_deref())?, &their_name)?;
         anyhow::Ok((container.peek()?.0, container))
     });
-    let is_io_error =
-        |error: &anyhow::Error| error.root_cause().downcast_ref().and_then(Errno::from_io_error) == Some(Errno::IO);
+    // During an outage, a mount may fail a lookup with ENOMEM.
+    let is_io_error = |error: &anyhow::Error| {
+        matches!(error.root_cause().downcast_ref().and_then(Errno::from_io_error), Some(Errno::IO | Errno::NOMEM))
+    };
     let (before, container) = match found {
         Some(Ok(found)) => found,
         Some(Err(error)) if !is_io_error(&error) => return Err(error),

@@ -1,0 +1,43 @@
+//! A failed lookup detaches no mount inside the volume. `tests/kernel/outages.sh` checks this on a kernel that is really old.
+
+use crate::restarts::restart;
+use anyhow::ensure;
+use brickfs_tests::case::case;
+use brickfs_tests::kernel_mounts;
+use brickfs_tests::mount::Mount;
+use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::run::shell;
+use brickfs_tests::site::{Site, errno};
+use std::fs;
+
+/// Root is denied the way to an inner mount, and gets `expected`. `brickfs` runs behind the command `before`.
+fn deny_lookups(site: &Site, before: &[String], expected: i32) -> anyhow::Result<()> {
+    let admin = site.mount(&site.add(1, "admin", &[])?, None, "admin")?;
+    let option = format!("bundle={}", site.bundle(1, "squashed", &["--squash-root"])?.display());
+    let mount = Mount::launch(before, &["-o", &option], None, &site.dir.join("squashed"))?;
+    let (home, inner) = (admin.path().join("home"), mount.path().join("home/inner"));
+    shell("mkdir -m 755 $1 $1/inner $1/unseen && mount -t tmpfs none $2 && chmod 700 $1", &[&home, &inner])?.ok()?;
+
+    ensure!(errno(fs::metadata(inner.with_file_name("unseen"))) == Some(libc::EACCES));
+    ensure!(errno(fs::metadata(&inner)) == Some(expected));
+    ensure!(mount.log().contains("cannot look up 'inner'") == (expected == libc::ENOMEM), "{}", mount.log());
+    restart(&mount)?;
+    ensure!(errno(fs::metadata(&inner)) == Some(expected), "after a restart");
+    ensure!(kernel_mounts::find(&inner).is_some(), "the inner mount is gone");
+
+    shell("chmod 755 $1 && umount $2 && rmdir $1/inner", &[&home, &inner])?.ok()?;
+    ensure!(errno(fs::metadata(&inner)) == Some(libc::ENOENT));
+    Ok(())
+}
+
+#[test]
+fn an_old_kernel_gets_enomem_for_the_names_that_it_has_cached() {
+    case(&[MOUNT, &[Need::Program("setarch")]].concat(), |case| {
+        deny_lookups(&Site::start(case, 1, 1)?, &["setarch", "--uname-2.6"].map(str::to_owned), libc::ENOMEM)
+    });
+}
+
+#[test]
+fn a_new_kernel_gets_the_real_error_and_keeps_the_inner_mount() {
+    case(&[MOUNT, &[Need::Linux(7, 3)]].concat(), |case| deny_lookups(&Site::start(case, 1, 1)?, &[], libc::EACCES));
+}
