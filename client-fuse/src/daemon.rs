@@ -10,6 +10,7 @@ use crate::logging;
 use crate::mount_command::{MountCommand, wait_for_outcome};
 use crate::reach::Connected;
 use crate::readahead;
+use crate::relay::Isolation;
 use crate::restart;
 use crate::shifts::Shifts;
 use crate::waiting::{Reached, wait_for_volume};
@@ -173,7 +174,7 @@ fn mount(
     drop(lock);
     let finish = || -> anyhow::Result<fuser::BackgroundSession> {
         raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
-        let session = serve(plan, session, &shifts, jobs)?;
+        let session = serve(plan, worker, session, &shifts, jobs)?;
         obey_signals(signals, point.clone(), Arc::new(Arc::downgrade(&fs).into()))?;
         if kernel.writeback
             && worker.is_some()
@@ -233,7 +234,7 @@ fn resume(plan: &MountPlan, mut point: MountPoint, worker: &Worker, handover: &H
     restart::apply_releases(&worker.device, &fs, &volume);
     counted.get_or_init(|| Arc::downgrade(&fs));
     let session = worker.device.try_clone()?.into_session(filesystem, session_config(), &handover.init, false);
-    let session = serve(plan, session.context("cannot continue the FUSE session")?, &shifts, jobs)?;
+    let session = serve(plan, Some(worker), session.context("cannot continue the FUSE session")?, &shifts, jobs)?;
     tracing::info!("restarted; files that were open for writing must be opened again");
     Ok((session, volume, fs))
 }
@@ -251,13 +252,15 @@ fn assemble(plan: &MountPlan, volume: &Volume, host: Linux, root: ObjectRef) -> 
 /// Starts the threads that talk to the kernel.
 fn serve(
     plan: &MountPlan,
+    worker: Option<&Worker>,
     session: Session<Mount>,
     shifts: &Shifts,
     jobs: Jobs,
 ) -> anyhow::Result<fuser::BackgroundSession> {
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
+    let isolation = worker.and_then(|worker| Isolation::if_needed(&worker.device, &session));
     let session = session.spawn().context("cannot start the FUSE session")?;
-    jobs.serve(&session.notifier(), plan.consistency)?;
+    jobs.serve(&session.notifier(), isolation, plan.consistency)?;
     Ok(session)
 }
 

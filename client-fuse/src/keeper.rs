@@ -172,7 +172,7 @@ impl Keeper {
         tracing::warn!("the dead serving process waits for its own requests; failing them");
         let (device, started) = (self.next.device.try_clone()?, Instant::now());
         match device.refuse_unanswered() {
-            // An older kernel. The thread may be waiting for a request that is still queued.
+            // An older kernel. The thread is isolated (`relay`), so it waits for a request that is still queued.
             Ok(()) | Err(rustix::io::Errno::INVAL) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,6 +1,7 @@
 //! The mount's Linux host: clocks, /proc, and the threads that notify the kernel.
 
 use crate::lanes::Lanes;
+use crate::relay::{Channel, Isolation};
 use anyhow::Context as _;
 use brickfs_mount::{Consistency, Host, Job, Kernel, Lane, Span};
 use fuser::{INodeNo, Notifier};
@@ -39,12 +40,17 @@ impl Linux {
 
 impl Jobs {
     /// Starts the threads, which end with the process.
-    pub fn serve(self, notifier: &Notifier, consistency: Consistency) -> anyhow::Result<()> {
+    pub fn serve(
+        self,
+        notifier: &Notifier,
+        isolation: Option<Isolation>,
+        consistency: Consistency,
+    ) -> anyhow::Result<()> {
         let page_threads = if consistency == Consistency::Gateway { GATEWAY_PAGE_THREADS } else { 1 };
         let threads = [("brickfs-pages", page_threads), ("brickfs-inval", 1), ("brickfs-moved", 1)];
         for (lanes, (name, count)) in self.0.into_iter().zip(threads) {
             for lanes in std::iter::repeat_n(Arc::new(lanes), count) {
-                let kernel = Notifications(notifier.clone());
+                let kernel = Notifications(Channel::new(notifier, isolation));
                 let started =
                     std::thread::Builder::new().name(name.into()).spawn(move || lanes.serve(|job| job(&kernel)));
                 started.context("cannot start a cache invalidation thread")?;
@@ -100,34 +106,37 @@ impl Host for Linux {
     }
 }
 
-struct Notifications(Notifier);
+struct Notifications(Channel);
 
 impl Kernel for Notifications {
     fn drop_pages(&self, ino: u64, (offset, length): Span) {
-        if let Err(error) = self.0.inval_inode(INodeNo(ino), offset as i64, length as i64) {
+        if let Err(error) = self.0.send(move |kernel| kernel.inval_inode(INodeNo(ino), offset as i64, length as i64)) {
             tracing::warn!(ino, "cannot invalidate the page cache of a file, which may be stale: {error}");
         }
     }
 
     fn store(&self, ino: u64, offset: u64, byte: u8) {
-        if let Err(error) = self.0.store(INodeNo(ino), offset, &[byte]) {
+        if let Err(error) = self.0.send(move |kernel| kernel.store(INodeNo(ino), offset, &[byte])) {
             tracing::warn!(ino, "cannot tell the kernel the new size of a file: {error}");
         }
     }
 
-    /// Before Linux 6.2 a name can only be dropped, which also detaches what is mounted on it. Any other error means that
+    /// Before Linux 6.5 a name can only be dropped, which also detaches what is mounted on it. Any other error means that
     /// the kernel has already forgotten the name.
     fn expire_entry(&self, parent: u64, name: &[u8]) {
-        let (parent, name) = (INodeNo(parent), OsStr::from_bytes(name));
-        if self.0.expire_entry(parent, name).is_err_and(|error| error.raw_os_error() == Some(libc::ENOTSUP)) {
-            self.0.inval_entry(parent, name).ok();
-        }
+        let (parent, name) = (INodeNo(parent), OsStr::from_bytes(name).to_owned());
+        let expire = move |kernel: &Notifier| match kernel.expire_entry(parent, &name) {
+            Err(error) if error.raw_os_error() == Some(libc::ENOTSUP) => kernel.inval_entry(parent, &name),
+            result => result,
+        };
+        self.0.send(expire).ok();
     }
 
     fn drop_entry_for_rename(&self, pid: u32, parent: u64, name: &[u8]) {
         if may_be_renaming(pid) {
+            let name = OsStr::from_bytes(name).to_owned();
             // An error means that the kernel has dropped the dentry by itself.
-            self.0.inval_entry(INodeNo(parent), OsStr::from_bytes(name)).ok();
+            self.0.send(move |kernel| kernel.inval_entry(INodeNo(parent), &name)).ok();
         }
     }
 }

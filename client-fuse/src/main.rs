@@ -17,6 +17,7 @@ mod namespace;
 mod reach;
 mod readahead;
 mod record_log;
+mod relay;
 mod restart;
 mod shifts;
 mod unmount_helper;

@@ -3,6 +3,7 @@
 use crate::cli::MountPlan;
 use crate::device::{Device, Watched};
 use crate::reach::Failure;
+use crate::relay::Isolation;
 use anyhow::Context as _;
 use brickfs_client::volume::{ConnectError, Volume};
 use brickfs_mount::{Fs, Host, Inheritance, Lane};
@@ -17,12 +18,19 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Starts to drop the stale pages of open files. That must not wait for a server, because their locks end even if none
 /// answers. The mount drops them again afterwards, which tells it that a drop may have run beside its own writes.
+#[allow(unsafe_code)]
 pub fn drop_old_pages(device: &Device, inheritance: &Inheritance, host: &impl Host) -> anyhow::Result<()> {
     let device = device.try_clone()?;
     let open = inheritance.stale_inodes();
     let dropping = std::thread::Builder::new()
         .name("brickfs-restart".into())
-        .spawn(move || open.into_iter().for_each(|ino| device.drop_pages(ino)))
+        .spawn(move || {
+            if let Some(isolation) = Isolation::if_needed(&device, &device) {
+                // SAFETY: this thread uses only `device`. The other threads' copy of it stays open, unused.
+                unsafe { isolation.enter() }.ok();
+            }
+            open.into_iter().for_each(|ino| device.drop_pages(ino));
+        })
         .context("cannot start a cache invalidation thread")?;
     host.schedule(Lane::Invalidations, Box::new(move |_| dropping.join().unwrap_or(())));
     Ok(())

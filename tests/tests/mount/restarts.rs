@@ -294,8 +294,9 @@ fn kill_while_it_waits_for_its_own_request(cluster: &Cluster, mount: &Mount) -> 
     fs::write(&path, vec![1; 1 << 20])?;
     let (file, worker) = (open(&path)?, mount.process()?);
     locks::set(&file, Lock::Exclusive, (0, 0))?;
+    let notifies = |name: &str| matches!(name, "brickfs-inval" | "brickfs-relay");
     let is_stuck =
-        || threads_of(&worker).iter().any(|(id, name)| name == "brickfs-inval" && state_of(*id) == Some('D'));
+        || threads_of(&worker).iter().any(|(id, name)| notifies(name.as_str()) && state_of(*id) == Some('D'));
     cluster.brickd()?.signal(Signal::STOP)?;
     let killed = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::WillNeed)
         .map_err(Into::into)
@@ -318,10 +319,29 @@ fn a_process_that_is_killed_while_it_waits_for_its_own_request_is_replaced() {
     });
 }
 
+/// Before Linux 6.9, the main process cannot fail the requests that the serving one has read.
+#[test]
+fn on_an_old_kernel_a_process_that_waits_for_its_own_request_exits_without_help() {
+    case(&[MOUNT, &[Need::Program("setarch")]].concat(), |case| {
+        lease::shorten_to(Duration::from_secs(6));
+        let dir = case.in_memory()?;
+        let mut cluster = Cluster::empty(&dir)?;
+        cluster.add_started_volume(VOLUME, &[dir.join("brick")])?;
+        let (before, socket) = (["setarch", "--uname-2.6"].map(str::to_owned), cluster.socket().display().to_string());
+        let args = ["--socket", &socket, "-o", "strict"];
+        let mount = Mount::launch(&before, &args, Some(&format!("localhost:/{VOLUME}")), &dir.join("mnt"))?;
+        kill_while_it_waits_for_its_own_request(&cluster, &mount)?;
+        wait_for_log(&mount, "restarted", 1)?;
+        ensure!(!mount.log().contains("waits for its own requests"), "{}", mount.log());
+        ensure!(fs::read(mount.path().join("file"))?.len() == 1 << 20);
+        Ok(())
+    });
+}
+
 /// As in a pod, the main process sees no /sys/fs/fuse/connections. Without /dev/fuse it cannot free the serving process.
 #[test]
 fn a_process_that_cannot_be_freed_leaves_a_dead_mount_also_without_sysfs() {
-    case(&[MOUNT, &[Need::Program("unshare"), Need::Program("nsenter")]].concat(), |case| {
+    case(&[MOUNT, &[Need::Program("unshare"), Need::Program("nsenter"), Need::Linux(6, 9)]].concat(), |case| {
         lease::shorten_to(Duration::from_secs(6));
         let dir = case.in_memory()?;
         let mut cluster = Cluster::empty(&dir)?;
