@@ -2,9 +2,8 @@
 
 use super::findings::{Check, Findings};
 use super::network::{self, CLOCK_FIX, Target};
-use super::{THIS_MACHINE, certificates};
+use super::{certificates, client_kernel};
 use brickfs_client::away::Away;
-use brickfs_client::host_facts::{is_older, kernel_release};
 use brickfs_client::security::installed::{Installed, dir_of, load};
 use brickfs_client::security::role::Role;
 use brickfs_client::volume::{self, ConnectError, ConnectOptions, Volume};
@@ -30,7 +29,8 @@ pub fn check(findings: &mut Findings, runtime: &Runtime, config: &Path) -> bool 
     damaged.iter().for_each(|reason| about.problem(reason, NEW_BUNDLE));
     installed.iter().for_each(|one| check_bundle(findings, runtime, one));
     if installed.iter().any(|one| one.bundle.who().role == Role::Client) {
-        check_kernel(findings);
+        client_kernel::check_device(findings);
+        client_kernel::check_release(findings, false);
     }
     !installed.is_empty() || !damaged.is_empty()
 }
@@ -94,19 +94,4 @@ fn check_session(findings: &mut Findings, subject: &str, installed: &Installed, 
         }
     }
     None
-}
-
-fn check_kernel(findings: &mut Findings) {
-    let (mut about, release) = (findings.about(Check::Kernel, THIS_MACHINE), kernel_release());
-    if let Err(error) = std::fs::File::options().read(true).write(true).open("/dev/fuse") {
-        let fix = "run 'modprobe fuse'; in a container, pass the device through";
-        about.problem(format!("cannot open /dev/fuse: {error}"), fix);
-    }
-    if is_older(&release, (6, 6)) {
-        about.warning(
-            format!("mounts on Linux {release} have the restrictions listed under 'Kernel' in docs/install.md"),
-            "boot Linux 6.6 or later if they affect your programs",
-        );
-    }
-    about.ok(format!("Linux {release} with FUSE"));
 }

@@ -4,6 +4,7 @@
 
 mod certificates;
 mod client;
+mod client_kernel;
 mod cluster;
 mod config;
 mod findings;

@@ -1,11 +1,11 @@
 //! Finds the BrickFS mounts of this machine that are missing, dead or hung. systemd calls the last two active.
 
-use super::THIS_MACHINE;
 use super::findings::{About, Check, Findings};
+use super::{THIS_MACHINE, client_kernel};
 use brickfs_client::mount_table::{self, Entry, FS_TYPE};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxFlags};
 use rustix::io::Errno;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
@@ -24,6 +24,11 @@ pub fn check(findings: &mut Findings) {
     let topmost: BTreeMap<PathBuf, Entry> = mount_table::entries(&table).map(|it| (it.point.clone(), it)).collect();
     let mounts: Vec<Entry> = topmost.into_values().filter(|mount| mount.fs_type == FS_TYPE).collect();
     check_fstab(findings, &mounts);
+    if !mounts.is_empty() {
+        let points: BTreeSet<&Path> = mounts.iter().map(|mount| mount.point.as_path()).collect();
+        let is_inner = |mount: Entry| mount.point.ancestors().skip(1).any(|above| points.contains(above));
+        client_kernel::check_release(findings, mount_table::entries(&table).any(is_inner));
+    }
     for batch in mounts.chunks(BATCH) {
         let answers: Vec<_> = batch.iter().map(probe).collect();
         let deadline = Instant::now() + TIMEOUT;

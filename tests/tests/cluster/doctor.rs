@@ -242,6 +242,7 @@ fn on_a_client_it_checks_the_bundle_the_clock_the_kernel_and_every_node() {
         })?;
         client(&["faketime", "-f", "+200"])?.has("problem", "clocks", "this machine", "3 min ahead of")?;
         client(&["faketime", "-f", "+100d"])?.has("problem", "certificates", "client laptop", "expired")?;
+        client(&["setarch", "--uname-2.6"])?.has("warning", "kernel", "this machine", "ENOMEM")?;
         let without_fuse = ["sh", "-ec", "mount --bind /dev/fuse /dev/fuse -o nodev; exec \"$@\"", "sh"];
         client(&without_fuse)?.has("problem", "kernel", "this machine", "modprobe fuse")?;
         site.nodes.stop(2)?;
