@@ -6,6 +6,16 @@ metadata:
   name: ${NAME}
   labels: {pod-security.kubernetes.io/enforce: privileged}
 ---
+# GKE admits pods of these priority classes only to a namespace that has a quota for them.
+apiVersion: v1
+kind: ResourceQuota
+metadata: {name: critical-pods, namespace: ${NAME}}
+spec:
+  hard: {pods: 1M}
+  scopeSelector:
+    matchExpressions:
+      - {scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}
+---
 apiVersion: storage.k8s.io/v1
 kind: CSIDriver
 metadata: {name: ${DRIVER}}

@@ -56,12 +56,25 @@ contexts: [{name: test, context: {cluster: test, user: test}}]
 users: [{name: test, user: {token: "$token"}}]
 clusters: [{name: test, cluster: {server: "https://127.0.0.1:6443", certificate-authority: "$WORK/cert.pem"}}]
 END
+# As on GKE, critical pods need a quota.
+cat >admission.yaml <<END
+apiVersion: apiserver.config.k8s.io/v1
+kind: AdmissionConfiguration
+plugins:
+  - name: ResourceQuota
+    configuration:
+      apiVersion: apiserver.config.k8s.io/v1
+      kind: ResourceQuotaConfiguration
+      limitedResources:
+        - resource: pods
+          matchScopes: [{scopeName: PriorityClass, operator: In, values: [system-node-critical, system-cluster-critical]}]
+END
 start etcd etcd --data-dir /run/etcd --listen-client-urls http://127.0.0.1:2379 --advertise-client-urls http://127.0.0.1:2379
 start apiserver kube-apiserver --etcd-servers http://127.0.0.1:2379 --bind-address 127.0.0.1 --advertise-address 192.0.2.1 \
   --tls-cert-file cert.pem --tls-private-key-file key.pem --token-auth-file tokens.csv --authorization-mode RBAC \
   --allow-privileged --service-account-key-file key.pem --service-account-signing-key-file key.pem \
   --service-account-issuer https://127.0.0.1:6443 --service-cluster-ip-range 192.0.2.128/25 \
-  --kubelet-preferred-address-types Hostname
+  --kubelet-preferred-address-types Hostname --admission-control-config-file "$WORK/admission.yaml"
 within 120 kubectl get --raw /readyz || cannot_test "the API server: $(tail -1 apiserver.log)"
 start controllers kube-controller-manager --kubeconfig kubeconfig --leader-elect=false --secure-port 0 \
   --root-ca-file cert.pem --flex-volume-plugin-dir /run/flex

@@ -82,6 +82,8 @@ reports_size() {
 is_replaced() { local now && now=$(process_of "$1") && [ -n "$now" ] && [ "$now" != "$2" ]; }
 has_no_targets() { ! grep '/var/lib/kubelet/pods/.* fuse\.brickfs ' /proc/self/mounts; }
 
+expect "a critical pod needs a quota" says 'insufficient quota' kubectl run critical --image $BUSYBOX \
+  --overrides '{"spec": {"priorityClassName": "system-node-critical"}}'
 expect "the manifests are accepted" install
 expect "they can be applied again" install
 eventually "the driver registers" says data.csi.brickfs kubectl get csinode k1 -o yaml

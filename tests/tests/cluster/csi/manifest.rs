@@ -51,6 +51,9 @@ fn the_manifests_hold_bundles_with_the_least_rights() {
         let text = manifest(&[&[VOLUME, "--image", "i"], &SIDECARS[..]].concat())?.ok()?;
         ensure!(text.contains("kind: StorageClass") && text.contains(r#"image: "resizer:1""#));
         ensure!(clients(&site)? == json!([["csi-data-controller", VOLUME, true, true], mount]));
+        let quota = text.split("---\n").find(|object| object.contains("kind: ResourceQuota")).context("no quota")?;
+        let mut classes = text.lines().filter_map(|line| line.trim().strip_prefix("priorityClassName: "));
+        ensure!(classes.all(|class| quota.contains(class)), "{quota}");
         let secrets: Vec<&str> = text.lines().filter_map(|line| line.strip_prefix("  bundle: ")).collect();
         ensure!(secrets.len() == 2);
         for (secret, may_manage) in secrets.into_iter().zip([false, true]) {
