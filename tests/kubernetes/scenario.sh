@@ -80,6 +80,8 @@ reports_size() {
     awk -v size="$1" '/^kubelet_volume_stats_capacity_bytes.*"shared"/ && $2 == size { found = 1 } END { exit !found }'
 }
 is_replaced() { local now && now=$(process_of "$1") && [ -n "$now" ] && [ "$now" != "$2" ]; }
+copy_in() (umask 077 && mkdir -p "$MOUNT/csi/shared/$1/db" && echo old >"$MOUNT/csi/shared/$1/db/file")
+can_change() { inside "$1" "echo new >>$2/db/file && touch $2/db/new"; }
 has_no_targets() { ! grep '/var/lib/kubelet/pods/.* fuse\.brickfs ' /proc/self/mounts; }
 
 expect "a critical pod needs a quota" says 'insufficient quota' kubectl run critical --image $BUSYBOX \
@@ -107,8 +109,12 @@ spec:
   accessModes: [ReadWriteMany]
   resources: {requests: {storage: 16Mi}}
 END
+expect "root copies files into the claim" copy_in early
 expect "a pod starts" start_pod one 1001 false
+expect "it can change them through its fsGroup" can_change one early
+expect "root copies more files in" copy_in late
 expect "a second pod starts" start_pod two 1002 false
+expect "it can change those too" can_change two late
 expect "they share the claim" pods_work
 expect "all replicas have their files" ls /run/bricks/{1,2,3}/csi/shared/sub/{one,two}
 expect "the files belong to the fsGroup" says '^1001:2000$' inside one 'stat -c %u:%g one.log'

@@ -3,16 +3,15 @@
 use super::operations::{Operations, Reply};
 use super::request::{Access, VolumeId, missing, require};
 use super::target::Target;
-use super::volume::{OrStatus as _, VolumeMount};
+use super::volume::VolumeMount;
 use brickfs_csi_proto::v1::node_capabilities::{Capability, Rpc, Type};
 use brickfs_csi_proto::v1::node_server::Node;
 use brickfs_csi_proto::v1::volume_usage::Unit;
 use brickfs_csi_proto::v1::{
     Empty, NodeCapabilities, NodeInfo, PublishRequest, UnpublishRequest, VolumeStats, VolumeStatsRequest, VolumeUsage,
 };
-use rustix::fs::{Gid, Mode, StatVfs};
+use rustix::fs::StatVfs;
 use rustix::mount::MountAttrFlags;
-use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
@@ -39,8 +38,8 @@ impl NodeService {
 #[tonic::async_trait]
 impl Node for NodeService {
     async fn node_get_capabilities(&self, _: Request<Empty>) -> Reply<NodeCapabilities> {
-        let capability = |kind: Type| Capability { rpc: Some(Rpc { r#type: kind.into() }) };
-        let capabilities = [Type::GetVolumeStats, Type::VolumeMountGroup].map(capability).to_vec();
+        // Without VOLUME_MOUNT_GROUP the kubelet applies a pod's fsGroup. A driver is not told the fsGroupChangePolicy.
+        let capabilities = vec![Capability { rpc: Some(Rpc { r#type: Type::GetVolumeStats.into() }) }];
         Ok(Response::new(NodeCapabilities { capabilities }))
     }
 
@@ -93,21 +92,7 @@ fn publish(mount: &VolumeMount, id: &VolumeId, path: &str, access: Access) -> Re
     if target.holds(&claim, access.flags)? {
         return Ok(());
     }
-    if let Some(group) = access.group.filter(|_| !access.flags.contains(MountAttrFlags::MOUNT_ATTR_RDONLY)) {
-        give_to_group(&claim, group).or_status("give the claim to the pod's fsGroup")?;
-    }
     target.bind(&claim, access.flags)
-}
-
-/// Changes only the top directory, from which new files inherit the group. The kubelet would change every file.
-fn give_to_group(claim: &OwnedFd, group: u32) -> rustix::io::Result<()> {
-    let found = rustix::fs::fstat(claim)?;
-    let (mode, wanted) = (Mode::from_raw_mode(found.st_mode), Mode::RWXG | Mode::SGID);
-    if found.st_gid != group || !mode.contains(wanted) {
-        rustix::fs::fchown(claim, None, Some(Gid::from_raw(group)))?;
-        rustix::fs::fchmod(claim, mode | wanted)?;
-    }
-    Ok(())
 }
 
 /// Below a quota, `statvfs` shows its limits.

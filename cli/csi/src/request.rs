@@ -106,8 +106,6 @@ impl Capacity {
 pub struct Access {
     /// The flags of its bind mount.
     pub flags: MountAttrFlags,
-    /// The pod's `fsGroup`.
-    pub group: Option<u32>,
 }
 
 impl Access {
@@ -135,12 +133,7 @@ impl Access {
                 _ => return Err(refuse("mountOptions can only have ro, rw, noexec, nosuid and nodev")),
             };
         }
-        let group = match (mount.volume_mount_group.as_str(), mount.volume_mount_group.parse()) {
-            ("", _) => None,
-            (_, Ok(group)) if group != u32::MAX => Some(group),
-            _ => return Err(refuse("volume_mount_group must be a numeric group ID")),
-        };
-        Ok(Access { flags, group })
+        Ok(Access { flags })
     }
 }
 

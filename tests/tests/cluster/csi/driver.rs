@@ -223,8 +223,6 @@ pub fn unsupported_capabilities() -> Vec<VolumeCapability> {
         VolumeCapability { access_mode: Some(AccessMode { mode: 6 }), ..read_write_many() }, // ReadWriteOncePod
         with(Mount { fs_type: "ext4".to_owned(), ..Mount::default() }),
         with(Mount { mount_flags: vec!["ro,dev".to_owned()], ..Mount::default() }),
-        with(Mount { volume_mount_group: "staff".to_owned(), ..Mount::default() }),
-        with(Mount { volume_mount_group: u32::MAX.to_string(), ..Mount::default() }),
     ]
 }
 

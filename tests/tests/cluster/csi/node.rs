@@ -21,7 +21,7 @@ use rustix::mount::MountFlags;
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
 use std::time::Duration;
 use tonic::{Code, Request};
@@ -55,9 +55,10 @@ fn the_node_plugin_registers_and_owns_its_socket() {
         ensure!(
             driver.call("node", async |to| NodeClient::new(to).node_get_info(Empty {}).await)?.node_id == "worker-1"
         );
-        // The bytes are those of the specification: GET_VOLUME_STATS and VOLUME_MOUNT_GROUP.
+        // The bytes are those of the specification: GET_VOLUME_STATS. VOLUME_MOUNT_GROUP would stop the kubelet from
+        // giving existing files to a pod's fsGroup.
         let calls = driver.call("node", async |to| NodeClient::new(to).node_get_capabilities(Empty {}).await)?;
-        ensure!(calls.encode_to_vec() == [10, 4, 10, 2, 8, 2, 10, 4, 10, 2, 8, 6], "{calls:?}");
+        ensure!(calls.encode_to_vec() == [10, 4, 10, 2, 8, 2], "{calls:?}");
         ensure!(driver.is_ready("node")?);
         driver.node.stop()?;
         ensure!(!socket.exists());
@@ -106,15 +107,14 @@ fn pods_share_a_claim_and_meet_its_quota() {
 }
 
 #[test]
-fn a_pod_gets_the_flags_and_the_group_that_it_asks_for() {
+fn a_pod_gets_the_flags_that_it_asks_for() {
     case(MOUNT, |case| {
         let driver = Driver::start(case, 1)?;
         let (id, claim, target) = ("/static", driver.path("/static"), driver.target("pod"));
         fs::create_dir(&claim)?;
-        fs::set_permissions(&claim, fs::Permissions::from_mode(0o700))?;
         let request = |mode, flags: &[&str], readonly| {
             let mount_flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
-            let mount = Mount { fs_type: "brickfs".to_owned(), mount_flags, volume_mount_group: "2000".to_owned() };
+            let mount = Mount { fs_type: "brickfs".to_owned(), mount_flags };
             PublishRequest {
                 volume_capability: Some(capability(mode, mount)),
                 readonly,
@@ -133,15 +133,12 @@ fn a_pod_gets_the_flags_and_the_group_that_it_asks_for() {
             ensure!(errno(File::create(target.join("file"))) == Some(libc::EROFS));
             driver.unpublish(id, &target)?;
         }
-        let owner = |path: &Path| fs::metadata(path).map(|found| (found.gid(), found.mode() & 0o7777));
-        ensure!(owner(&claim)? == (0, 0o700), "a reader has changed the claim");
         driver.send_publish(writable.clone())?;
         driver.send_publish(writable)?;
         refused(Code::AlreadyExists, driver.publish(id, &target))?;
         let options = kernel_mounts::find(&target).map(|mount| mount.options).unwrap_or_default();
         ensure!(options.starts_with("rw,nosuid,nodev,noexec"), "{options}");
         fs::write(target.join("file"), "text")?;
-        ensure!(owner(&claim)? == (2000, 0o2770) && owner(&claim.join("file"))?.0 == 2000);
         Ok(())
     });
 }
@@ -241,11 +238,10 @@ fn a_pod_can_end_while_calls_wait_for_a_server() {
         let driver = Driver::start(case, 1)?;
         let (id, old, new) = (driver.create("a", MIB)?, driver.target("old"), driver.target("new"));
         driver.publish(&id, &old)?;
+        driver.publish(&id, &new)?;
         driver.site.nodes.pause(1)?;
-        // The mount's cache could answer all but the change of the group.
-        let with_group = Mount { volume_mount_group: "2000".to_owned(), ..Mount::default() };
-        let volume_capability = Some(capability(Mode::MultiNodeMultiWriter, with_group));
-        let mut publish = Request::new(PublishRequest { volume_capability, ..publish_request(&id, &new) });
+        // The mount's cache could answer a first call. A repeated one checks the target with statfs.
+        let mut publish = Request::new(publish_request(&id, &new));
         publish.set_timeout(Duration::from_secs(1));
         refused(
             Code::Cancelled,
