@@ -30,7 +30,7 @@ metadata: {name: mount, namespace: ${NAME}}
 stringData:
   bundle: ${BUNDLE}
 ---
-# Pods lose their claims when this pod ends. So it is never replaced automatically, and has no memory limit.
+# Running containers lose their claims when this pod ends. So it is never replaced automatically, and has no memory limit.
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {name: mount, namespace: ${NAME}}

@@ -43,6 +43,7 @@ install() {
 }
 
 # start_pod NAME USER READ_ONLY: its main process stays in the claim, and appends to a file there if it may.
+# Only the test restarts its container.
 start_pod() {
   kubectl apply -f - <<END && kubectl wait --for condition=Ready "pod/$1" --timeout 120s
 apiVersion: v1
@@ -50,7 +51,7 @@ kind: Pod
 metadata: {name: $1}
 spec:
   hostNetwork: true
-  restartPolicy: Never
+  restartPolicy: Always
   terminationGracePeriodSeconds: 1
   securityContext: {runAsUser: $2, fsGroup: 2000}
   volumes: [{name: data, persistentVolumeClaim: {claimName: shared, readOnly: $3}}]
@@ -80,6 +81,10 @@ reports_size() {
     awk -v size="$1" '/^kubelet_volume_stats_capacity_bytes.*"shared"/ && $2 == size { found = 1 } END { exit !found }'
 }
 is_replaced() { local now && now=$(process_of "$1") && [ -n "$now" ] && [ "$now" != "$2" ]; }
+restarts_of() { kubectl get pod "$@" -o jsonpath='{..restartCount}'; }
+kill_container() {
+  ctr -n k8s.io task kill --all --signal KILL "$(kubectl get pod "$1" -o jsonpath='{.status.containerStatuses[0].containerID}' | sed 's,.*/,,')"
+}
 copy_in() (umask 077 && mkdir -p "$MOUNT/csi/shared/$1/db" && echo old >"$MOUNT/csi/shared/$1/db/file")
 can_change() { inside "$1" "echo new >>$2/db/file && touch $2/db/new"; }
 has_no_targets() { ! grep '/var/lib/kubelet/pods/.* fuse\.brickfs ' /proc/self/mounts; }
@@ -146,9 +151,16 @@ eventually "the server returns and is healed" on 1 volume status data --check
 expect "the pods carry on" pods_work
 expect "they meet the new quota" meets_quota 48
 
+expect "no pod has restarted so far" says '^0 0 0$' restarts_of one two reader
 expect "the whole mount container is killed" ctr -n k8s.io task kill --all --signal KILL "$(container_of mount)"
 eventually "the pods get errors" says 'not connected' inside reader 'touch /data/new; cat /sub/one'
+expect "one of their containers ends at once" kill_container one
 eventually "the volume is mounted again" test -d $MOUNT/csi/shared
+eventually "the restarted container has its claim and its subPath" inside one 'cat /data/sub/two /sub/two'
+for pod in two reader; do expect "the container of pod $pod ends later" kill_container $pod; done
+eventually "the pods work again" pods_work
+eventually "the read-only pod can read again" inside reader 'cat /sub/one'
+expect "it still cannot write" says 'read-only file system' inside reader 'touch /data/new'
 expect "the pods can be deleted" kubectl delete pod one two reader --timeout 120s
 expect "a new pod starts" start_pod one 1001 false
 expect "it finds the files, and locks one away" inside one 'cat /sub/two && chmod 0 one.log && mkdir -p a/b && chmod 0 a'

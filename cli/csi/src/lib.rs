@@ -1,7 +1,7 @@
 //! The driver that gives Kubernetes volumes through the Container Storage Interface (CSI).
 //!
 //! A claim is a directory with a quota, and its path is its CSI volume ID. Each Kubernetes node has one mount of the
-//! BrickFS volume, in a pod of its own, and other pods get bind mounts of it. The driver keeps no state and no descriptor
+//! BrickFS volume, in a pod of its own, and other pods get bind mounts of it. The driver keeps nothing in memory or open
 //! between calls, so it can restart at any time, and so can the mount's serving process.
 //!
 //! | Module | Job |
@@ -14,6 +14,7 @@
 //! | `quotas` | the quotas of claims |
 //! | `ca_rotation` | confirming the controller's new bundle |
 //! | `target` | bind mounts for pods |
+//! | `publications`, `recovery` | recording the targets, and binding them again after the mount has died |
 //! | `removal` | deleting a claim's tree |
 //! | `volume` | the node's mount, and the directories in it |
 
@@ -23,7 +24,9 @@ mod identity;
 mod manifest;
 mod node;
 mod operations;
+mod publications;
 mod quotas;
+mod recovery;
 mod removal;
 mod request;
 mod server;
@@ -77,7 +80,7 @@ pub fn serve_node(plugin: &Plugin, node_id: &str) -> anyhow::Result<()> {
     let identity = IdentityService::new(&plugin.driver, mount.clone());
     let routes = Routes::new(IdentityServer::new(identity.clone()))
         .add_service(RegistrationServer::new(identity))
-        .add_service(NodeServer::new(NodeService::new(node_id, mount)));
+        .add_service(NodeServer::new(NodeService::start(node_id, mount)?));
     server::serve(&plugin.endpoint, routes)
 }
 

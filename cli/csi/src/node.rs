@@ -1,9 +1,12 @@
 //! CSI's Node service: it gives claims to the pods of one Kubernetes node, and reports their usage.
 
 use super::operations::{Operations, Reply};
+use super::publications::{Publication, Publications};
+use super::recovery::Recovery;
 use super::request::{Access, VolumeId, missing, require};
 use super::target::Target;
-use super::volume::VolumeMount;
+use super::volume::{OrStatus as _, VolumeMount};
+use anyhow::Context as _;
 use brickfs_csi_proto::v1::node_capabilities::{Capability, Rpc, Type};
 use brickfs_csi_proto::v1::node_server::Node;
 use brickfs_csi_proto::v1::volume_usage::Unit;
@@ -22,16 +25,19 @@ const STATISTICS_PATIENCE: Duration = Duration::from_secs(10);
 pub struct NodeService {
     node_id: String,
     mount: VolumeMount,
+    records: Publications,
     mounts: Operations,
     /// Apart from `mounts`, so that a pod can be removed while its statistics wait for a server.
     statistics: Operations,
 }
 
 impl NodeService {
-    /// `node_id` is the name of the Kubernetes node.
-    pub fn new(node_id: &str, mount: VolumeMount) -> NodeService {
+    /// `node_id` is the name of the Kubernetes node. This also starts the recovery of dead targets.
+    pub fn start(node_id: &str, mount: VolumeMount) -> anyhow::Result<NodeService> {
         let (mounts, statistics) = (Operations::new(MOUNT_PATIENCE), Operations::new(STATISTICS_PATIENCE));
-        NodeService { node_id: node_id.to_owned(), mount, mounts, statistics }
+        let records = Publications::open(mount.point()).context("cannot open the records of the pods' targets")?;
+        Recovery::start(mount.clone(), records.clone(), mounts.clone())?;
+        Ok(NodeService { node_id: node_id.to_owned(), mount, records, mounts, statistics })
     }
 }
 
@@ -54,8 +60,9 @@ impl Node for NodeService {
         if readonly {
             access.flags |= MountAttrFlags::MOUNT_ATTR_RDONLY;
         }
-        let (id, mount, subject) = (VolumeId::parse(&volume_id)?, self.mount.clone(), target_path.clone());
-        self.mounts.run("publish", subject, move || publish(&mount, &id, &target_path, access).map(|()| Empty {})).await
+        let (mount, records, subject) = (self.mount.clone(), self.records.clone(), target_path.clone());
+        let publication = Publication { path: target_path, id: VolumeId::parse(&volume_id)?, flags: access.flags };
+        self.mounts.run("publish", subject, move || publish(&mount, &records, &publication).map(|()| Empty {})).await
     }
 
     async fn node_unpublish_volume(&self, request: Request<UnpublishRequest>) -> Reply<Empty> {
@@ -63,8 +70,9 @@ impl Node for NodeService {
         // Any ID will do: a pod must be able to end even if its volume is misspelt or gone.
         require("volume_id", &volume_id)?;
         Target::check("target_path", &target_path)?;
-        let (mount, subject) = (self.mount.clone(), target_path.clone());
+        let (mount, records, subject) = (self.mount.clone(), self.records.clone(), target_path.clone());
         let unpublish = move || {
+            records.remove(&target_path).or_status("delete the target's record")?;
             Target::find(&target_path, &mount)?.as_ref().map(Target::unbind).transpose()?;
             Ok(Empty {})
         };
@@ -85,14 +93,16 @@ impl Node for NodeService {
     }
 }
 
-fn publish(mount: &VolumeMount, id: &VolumeId, path: &str, access: Access) -> Result<(), Status> {
+fn publish(mount: &VolumeMount, records: &Publications, publication: &Publication) -> Result<(), Status> {
+    let Publication { path, id, flags } = publication;
     let no_parent = || Status::failed_precondition("the target's parent directory is missing: check --kubelet-dir");
     let target = Target::find(path, mount)?.ok_or_else(no_parent)?;
     let claim = mount.open(id)?;
-    if target.holds(&claim, access.flags)? {
-        return Ok(());
+    if !target.holds(&claim, *flags)? {
+        target.bind(&claim, *flags)?;
     }
-    target.bind(&claim, access.flags)
+    // With this code the kubelet assumes that the target may be mounted. It repeats the call, or unpublishes the claim.
+    records.add(publication).map_err(|error| Status::unavailable(format!("cannot record the target: {error}")))
 }
 
 /// Below a quota, `statvfs` shows its limits.

@@ -7,20 +7,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tonic::{Response, Status};
 
-/// Half of tokio's blocking threads, because the node plugin has two `Operations`.
+/// Half of tokio's blocking threads, because the node plugin runs calls through two `Operations`.
 const RUNNING_MAX: usize = 256;
 
 /// The answer to a call.
 pub type Reply<T> = Result<Response<T>, Status>;
 
 /// The running calls, each known by its subject: a volume ID or a target path.
+#[derive(Clone)]
 pub struct Operations {
     running: Arc<Mutex<HashSet<String>>>,
     patience: Duration,
 }
 
 /// Reserves a subject until it is dropped.
-struct Reservation {
+pub struct Reservation {
     running: Arc<Mutex<HashSet<String>>>,
     subject: String,
 }
@@ -59,7 +60,8 @@ impl Operations {
         }
     }
 
-    fn reserve(&self, subject: String) -> Result<Reservation, Status> {
+    /// Refuses other calls for a subject, or fails if one is running.
+    pub fn reserve(&self, subject: String) -> Result<Reservation, Status> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         if running.contains(&subject) {
             return Err(Status::aborted(format!("an earlier call for {subject:?} is still running")));

@@ -27,7 +27,7 @@ pub fn missing(field: &str) -> Status {
 }
 
 /// A directory's path from the root of the volume, in its only spelling: no `.`, `..` or needless slash.
-#[derive(Clone)]
+#[derive(Clone, PartialEq)]
 pub struct VolumeId(String);
 
 impl VolumeId {

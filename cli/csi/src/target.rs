@@ -1,7 +1,9 @@
 //! A target: the path at which the kubelet wants the bind mount of a claim for one pod.
 
 use super::request::require;
-use super::volume::{OrStatus as _, VolumeMount, detach, identify, is_dead, mount_on, open_point, resolve_parent};
+use super::volume::{
+    OrStatus as _, VolumeMount, all_mounts, detach, identify, is_dead, mount_on, open_point, resolve_parent,
+};
 use brickfs_client::mount_table::FS_TYPE;
 use nix::libc;
 use rustix::fs::{Mode, StatVfs, StatVfsMountFlags};
@@ -46,6 +48,26 @@ impl Target {
         Ok(Some(Target(path)))
     }
 
+    /// The path, as the mount table spells it.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+
+    /// Whether the target's directory exists. This sends a mount no request.
+    pub fn exists(&self) -> bool {
+        !matches!(open_point(&self.0), Err(Errno::NOENT))
+    }
+
+    /// The device of the mount on the target. This sends it no request.
+    pub fn device(&self) -> Result<Option<String>, Status> {
+        Ok(mount_on(&self.0)?.map(|mount| mount.device))
+    }
+
+    /// Whether the mount on the target has lost its process. A live one may wait for a server.
+    pub fn is_dead(&self) -> bool {
+        is_dead(&self.0)
+    }
+
     /// The usage and the mount flags, if the target is a bind mount of this claim.
     pub fn statistics(&self, claim: &OwnedFd) -> Result<Option<StatVfs>, Status> {
         if mount_on(&self.0)?.is_none() {
@@ -58,11 +80,11 @@ impl Target {
         rustix::fs::fstatvfs(bound).map(Some).or_status("read the claim's usage")
     }
 
-    /// Whether the claim is bound here with these flags. Any other mount is an error, except a dead one, which is removed.
+    /// Whether the claim is bound here with these flags. Any other mount is an error, except a dead one.
     pub fn holds(&self, claim: &OwnedFd, flags: MountAttrFlags) -> Result<bool, Status> {
         let Some(mount) = mount_on(&self.0)? else { return Ok(false) };
-        if mount.fs_type == FS_TYPE && is_dead(&self.0) {
-            return self.unbind().map(|()| false);
+        if mount.fs_type == FS_TYPE && self.is_dead() {
+            return Ok(false);
         }
         let taken = || Status::already_exists("the target has another mount, or this claim with other options");
         let found = self.statistics(claim)?.ok_or_else(taken)?.f_flag;
@@ -71,8 +93,8 @@ impl Target {
         if FLAGS.into_iter().all(is_right) { Ok(true) } else { Err(taken()) }
     }
 
-    /// Creates the target and binds a claim to it. The mount gets its flags before it is attached, because a later change
-    /// would not propagate from the driver's mount namespace to the host's.
+    /// Creates the target and binds a claim to it, in place of a dead mount. The mount gets its flags before it is attached,
+    /// because a later change would not propagate from the driver's mount namespace to the host's.
     pub fn bind(&self, claim: &OwnedFd, flags: MountAttrFlags) -> Result<(), Status> {
         let clone = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         let mount = rustix::mount::open_tree(claim, "", clone).or_status("make a bind mount")?;
@@ -82,24 +104,46 @@ impl Target {
             Err(Errno::EXIST) => {}
             made => made.or_status("create the target")?,
         }
+        // No container must start on the bare directory. This descriptor puts off the slow teardown of a dead mount.
+        let _earlier = open_point(&self.0).or_status("open the target")?;
+        if let Some(device) = self.device()? {
+            self.detach_subpaths(&device)?;
+            detach_all(&self.0)?;
+        }
         let point = open_point(&self.0).or_status("open the target")?;
         let by_descriptor = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
         rustix::mount::move_mount(mount, "", point, "", by_descriptor).or_status("attach the bind mount")
     }
 
+    /// The kubelet keeps a bind mount for each `subPath`. It makes a missing one when a container starts, but fails at a dead one.
+    fn detach_subpaths(&self, device: &str) -> Result<(), Status> {
+        // A target is POD/volumes/kubernetes.io~csi/NAME/mount.
+        let Some(subpaths) = self.0.ancestors().nth(4).map(|pod| pod.join("volume-subpaths")) else { return Ok(()) };
+        let mounts = all_mounts()?.into_iter();
+        mounts
+            .filter(|it| it.device == device && it.point.starts_with(&subpaths))
+            .try_for_each(|it| detach_all(&it.point))
+    }
+
     /// Detaches the claim and removes the empty target. This needs no answer from the volume.
     pub fn unbind(&self) -> Result<(), Status> {
-        while let Some(mount) = mount_on(&self.0)? {
-            if mount.fs_type != FS_TYPE {
-                return Err(Status::failed_precondition(format!("the target has a mount of type {}", mount.fs_type)));
-            }
-            detach(&self.0).or_status("detach the claim")?;
-        }
+        detach_all(&self.0)?;
         match rustix::fs::rmdir(&self.0) {
             Err(Errno::NOENT) => Ok(()),
             removed => removed.or_status("remove the target"),
         }
     }
+}
+
+/// Detaches the BrickFS mounts on a path. Any other mount is an error.
+fn detach_all(point: &Path) -> Result<(), Status> {
+    while let Some(mount) = mount_on(point)? {
+        if mount.fs_type != FS_TYPE {
+            return Err(Status::failed_precondition(format!("the target has a mount of type {}", mount.fs_type)));
+        }
+        detach(point).or_status("detach the claim")?;
+    }
+    Ok(())
 }
 
 /// Sets flags of a detached mount, and stops the propagation of mounts between it and its origin.

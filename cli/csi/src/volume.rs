@@ -40,9 +40,18 @@ impl<T, E: Into<io::Error>> OrStatus<T> for Result<T, E> {
     }
 }
 
+fn read_mount_table() -> Result<Vec<u8>, Status> {
+    std::fs::read("/proc/self/mountinfo").or_status("read the mount table")
+}
+
+/// All mounts. Of those on one path, the topmost is last.
+pub fn all_mounts() -> Result<Vec<Entry>, Status> {
+    Ok(mount_table::entries(&read_mount_table()?).collect())
+}
+
 /// The topmost mount on a path. This sends the mount no request.
 pub fn mount_on(point: &Path) -> Result<Option<Entry>, Status> {
-    Ok(mount_table::topmost(&std::fs::read("/proc/self/mountinfo").or_status("read the mount table")?, point))
+    Ok(mount_table::topmost(&read_mount_table()?, point))
 }
 
 /// A mount point as the mount table spells it. Its last component is not touched, because a mount there may hang.

@@ -218,7 +218,8 @@ fn nothing_reaches_the_host_s_disk_without_a_mount() {
         all_fail(&driver)?;
         driver.unpublish(&id, &ended)?;
 
-        // The next mount pod clears the dead mount, and a repeated call replaces a dead target.
+        // The next mount pod clears the dead mount, and a repeated call replaces a dead target that has no record.
+        fs::remove_dir_all(driver.site.dir.join("mount.targets"))?;
         driver.mounter = launch(&driver.site.dir, "mount")?;
         driver.publish(&id, &kept)?;
         ensure!(names_in(&kept)? == ["file"] && mounts_on(&kept) == 1 && mounts_on(&driver.path("/")) == 1);
@@ -229,6 +230,51 @@ fn nothing_reaches_the_host_s_disk_without_a_mount() {
         ensure!(!driver.is_ready("node")? && !driver.is_ready("controller")?);
         ensure!(names_in(&driver.path("/csi"))? == ["a"] && names_in(&driver.target(""))? == ["kept"]);
         driver.check_quotas(&[(&id, MIB)])
+    });
+}
+
+#[test]
+fn targets_get_their_claims_back_after_the_mount_pod_has_died() {
+    case(MOUNT, |case| {
+        let mut driver = Driver::start(case, 1)?;
+        let (id, records) = (driver.create("a", MIB)?, driver.site.dir.join("mount.targets"));
+        let [reader, bare, ended, vanished, foreign] =
+            ["reader", "bare", "ended", "vanished", "foreign"].map(|pod| driver.target(pod));
+        let writer = driver.target("writer/volumes/kubernetes.io~csi/a/mount");
+        let subpath = driver.target("writer/volume-subpaths/a/app/0");
+        [&writer, &subpath, &foreign].into_iter().try_for_each(fs::create_dir_all)?;
+        for target in [&writer, &bare, &ended, &vanished] {
+            driver.publish(&id, target)?;
+        }
+        driver.send_publish(PublishRequest { readonly: true, ..publish_request(&id, &reader) })?;
+        write_synced(&writer.join("file"), 1)?;
+        rustix::mount::mount_bind(&writer, &subpath)?;
+        rustix::mount::mount_bind(&writer, &foreign)?;
+        driver.unpublish(&id, &ended)?;
+
+        // The plugin dies in the middle of replacing a mount, and another pod is removed without it.
+        driver.node.kill();
+        kernel_mounts::detach_below(&bare);
+        kernel_mounts::detach_below(&vanished);
+        fs::remove_dir(&vanished)?;
+        driver.node = launch(&driver.site.dir, "node")?;
+        let is_dead = |path: &Path| rustix::fs::statvfs(path).err() == Some(rustix::io::Errno::NOTCONN);
+        for _ in 0..2 {
+            driver.mounter.kill();
+            eventually("the mount is dead", WITHIN, || is_dead(&writer))?;
+            driver.mounter = launch(&driver.site.dir, "mount")?;
+            eventually_ok("the targets work again", WITHIN, || {
+                for target in [&writer, &reader, &bare] {
+                    ensure!(!is_dead(target) && names_in(target)? == ["file"] && mounts_on(target) == 1, "{target:?}");
+                }
+                ensure!(names_in(&records)?.len() == 3);
+                Ok(())
+            })?;
+            write_synced(&writer.join("file"), 1)?;
+            ensure!(errno(File::create(reader.join("new"))) == Some(libc::EROFS));
+        }
+        ensure!(mounts_on(&subpath) == 0 && is_dead(&foreign) && !ended.exists() && !vanished.exists());
+        Ok(())
     });
 }
 
