@@ -83,7 +83,13 @@ impl Fs {
             match effect {
                 Effect::Submit(submission) => effects.extend(self.send(*submission).into_iter().rev()),
                 Effect::Release(object) => {
-                    self.sender().submit(Caller::default(), Fop::Release { object }, Box::new(drop));
+                    let fs = Arc::downgrade(self);
+                    let done: Done = Box::new(move |reply| {
+                        if let Some(fs) = fs.upgrade() {
+                            fs.with(|state| state.end_release(object, reply.result.is_ok()));
+                        }
+                    });
+                    self.sender().submit(Caller::default(), Fop::Release { object }, done);
                 }
                 Effect::CloseLocally(object) => self.sender().close_locally(object),
                 Effect::Renew(set) => self.sender().renew_term(set, Box::new(|| ())),

@@ -3,7 +3,8 @@
 use crate::changes::Operation;
 use crate::fs::Fs;
 use crate::ledger::{Inheritance, Ledger};
-use crate::tables::pins;
+use crate::promise::Pending;
+use crate::tables::{pins, release_queue};
 use brickfs_client::records::Reclaims;
 use brickfs_client::task::spawn;
 use brickfs_client::volume::Caller;
@@ -92,9 +93,16 @@ impl Fs {
     /// they are removed.
     pub async fn release_held(self: &Arc<Self>, progress: impl Fn()) {
         self.with(|state| state.expire_pins(state.now() + pins::WINDOW));
-        let held = self.with(|state| state.holds.take_idle()).into_iter();
-        let each = held.flat_map(|(object, count)| (0..count).map(move |_| Fop::Release { object }));
-        let releases: FuturesUnordered<_> = each.map(|fop| self.call_uncached(None, Caller::default(), fop)).collect();
+        let mut releases = FuturesUnordered::<Pending<()>>::new();
+        for (object, count) in self.with(|state| [state.holds.take_idle(), state.releases.take_waiting()].concat()) {
+            for _ in 0..count {
+                if releases.len() >= release_queue::SENT_MAX {
+                    releases.next().await;
+                    progress();
+                }
+                releases.push(self.call_uncached(None, Caller::default(), Fop::Release { object }));
+            }
+        }
         releases.map(|_| progress()).for_each(ready).await;
     }
 

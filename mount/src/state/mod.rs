@@ -33,6 +33,7 @@ use crate::tables::holds::Holds;
 use crate::tables::lock_owners::LockOwners;
 use crate::tables::permit::Question;
 use crate::tables::pins::Pins;
+use crate::tables::release_queue::ReleaseQueue;
 use crate::tables::vouched::Vouched;
 use crate::tables::{Asked, Tables};
 use brickfs_client::volume::Caller;
@@ -45,7 +46,7 @@ use std::time::Instant;
 /// Work for after the unlock, in this order.
 pub enum Effect {
     Submit(Box<Submission>),
-    /// Ends one open on the file's server.
+    /// Ends one open on the file's server. Only `send_releases` makes this.
     Release(ObjectRef),
     /// Ends one open under a lease.
     CloseLocally(ObjectRef),
@@ -64,6 +65,7 @@ pub struct State {
     pub tables: Tables,
     pub files: Handles<OpenFile>,
     pub holds: Holds,
+    pub releases: ReleaseQueue,
     pub pins: Pins,
     pub copy_ups: CopyUps,
     pub lock_owners: LockOwners,
@@ -93,6 +95,7 @@ impl State {
             tables: Tables::new(root, consistency),
             files: Handles::default(),
             holds: Holds::new(consistency.merge_window()),
+            releases: ReleaseQueue::default(),
             pins: Pins::default(),
             copy_ups: CopyUps::default(),
             lock_owners: LockOwners::default(),
@@ -151,6 +154,7 @@ impl State {
         self.tick_writeback(now);
         let due = self.holds.take_due(now);
         self.release(due);
+        self.send_releases();
     }
 
     /// The sizes of the tables.

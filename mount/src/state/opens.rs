@@ -178,6 +178,20 @@ impl State {
         }
     }
 
+    pub(super) fn send_releases(&mut self) {
+        while let Some(object) = self.releases.pop() {
+            self.effects.push(Effect::Release(object));
+        }
+    }
+
+    /// A release has been answered. After a failure the next tick sends more: calls that fail at once would recurse.
+    pub fn end_release(&mut self, object: ObjectRef, has_succeeded: bool) {
+        self.releases.answered(object.home);
+        if has_succeeded {
+            self.send_releases();
+        }
+    }
+
     pub fn expire_pins(&mut self, now: Instant) {
         self.pins.expire(now).into_iter().for_each(|object| self.let_go(object));
     }

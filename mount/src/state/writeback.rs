@@ -224,7 +224,8 @@ impl State {
     /// Ends one open on a file's server, behind the create that has opened it.
     pub(super) fn release_once(&mut self, object: ObjectRef) {
         if !self.changes.is_queued(object.gfid) {
-            return self.effects.push(Effect::Release(object));
+            self.releases.push(object);
+            return self.send_releases();
         }
         let (caller, time, place) = Default::default();
         self.queue(Entry {

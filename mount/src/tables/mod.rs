@@ -27,6 +27,7 @@ mod names;
 pub mod permit;
 pub mod pins;
 pub mod private;
+pub mod release_queue;
 mod shown_times;
 mod told;
 pub mod versions;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::Creating;
+use crate::tables::release_queue::SENT_MAX;
 use brickfs_common::fop::RenameFlags;
 
 #[test]
@@ -124,4 +125,22 @@ fn pages_are_kept_until_the_counter_changes_and_an_old_access_time_still_moves()
         assert!(!is_kept || matches!(rig.answer(done()), Fop::Read { size: 1, .. }));
         assert!(rig.waiting().is_empty());
     }
+}
+
+#[test]
+fn closing_many_files_at_once_leaves_room_for_other_calls() {
+    let (rig, count) = (Rig::with_strict(true), SENT_MAX + 100);
+    for number in 0..count {
+        let object = ObjectRef { gfid: Gfid((number as u128 + 100).to_be_bytes()), home: SetId(0) };
+        rig.fs.with(|state| {
+            state.holds.opened(object);
+            state.let_go(object);
+        });
+    }
+    assert_eq!(rig.waiting().len(), SENT_MAX);
+    rig.answer(refused(Errno::EIO));
+    rig.fs.tick(rig.now());
+    assert_eq!(rig.waiting().len(), SENT_MAX);
+    (1..count).for_each(|_| assert!(matches!(rig.answer(done()), Fop::Release { .. })));
+    assert!(rig.waiting().is_empty());
 }
