@@ -14,7 +14,7 @@ use brickfs_client::mistakes::Mistake;
 use brickfs_client::records::{Records, Table};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Most files whose loss waits for a later descriptor.
 const UNREPORTED_MAX: usize = 1 << 14;
@@ -33,6 +33,8 @@ struct Descriptor {
 pub struct Reports {
     records: Records,
     descriptors: HashMap<u64, Descriptor>,
+    /// The same descriptors by file. One failure can concern thousands of files.
+    by_file: BTreeSet<(Gfid, u64)>,
     /// The files whose loss no fsync has reported.
     unreported: HashSet<Gfid>,
     /// For syncfs: the latest failure, the number of all, and the number of those that were reported.
@@ -53,6 +55,7 @@ impl Reports {
     }
 
     pub fn open(&mut self, handle: u64, file: Gfid) {
+        self.by_file.insert((file, handle));
         self.descriptors.insert(handle, Descriptor { file, has_lost_locks: false, loss: None, late_error: None });
     }
 
@@ -61,14 +64,22 @@ impl Reports {
     }
 
     pub fn release(&mut self, handle: u64) {
-        if let Some(descriptor) = self.descriptors.remove(&handle).filter(|it| it.has_lost_locks) {
-            self.records.remove(Table::FailedDescriptors.key(descriptor.file, handle));
+        if let Some(descriptor) = self.descriptors.remove(&handle) {
+            self.by_file.remove(&(descriptor.file, handle));
+            if descriptor.has_lost_locks {
+                self.records.remove(Table::FailedDescriptors.key(descriptor.file, handle));
+            }
+        }
+    }
+
+    fn change_descriptors(&mut self, file: Gfid, change: impl Fn(u64, &mut Descriptor)) {
+        for &(_, handle) in self.by_file.range((file, 0)..=(file, u64::MAX)) {
+            self.descriptors.entry(handle).and_modify(|descriptor| change(handle, descriptor));
         }
     }
 
     pub fn lose_locks(&mut self, file: Gfid) {
-        let handles: Vec<u64> =
-            self.descriptors.iter().filter(|(_, it)| it.file == file).map(|(handle, _)| *handle).collect();
+        let handles: Vec<u64> = self.by_file.range((file, 0)..=(file, u64::MAX)).map(|(_, handle)| *handle).collect();
         handles.into_iter().for_each(|handle| self.fail_descriptor(handle));
     }
 
@@ -86,7 +97,7 @@ impl Reports {
 
     /// A change of a file from the backlog has failed.
     pub fn fail_file(&mut self, file: Gfid, errno: Errno) {
-        self.descriptors.values_mut().filter(|it| it.file == file).for_each(|it| it.late_error = Some(errno));
+        self.change_descriptors(file, |_, it| it.late_error = Some(errno));
     }
 
     /// That error, for a write or a close.
@@ -104,9 +115,7 @@ impl Reports {
         if Mistake::HidesPowerLoss.is_planted() {
             return;
         }
-        for (handle, descriptor) in self.descriptors.iter_mut().filter(|(_, it)| it.file == file) {
-            *descriptor.loss.get_or_insert_default() |= writers.contains(handle);
-        }
+        self.change_descriptors(file, |handle, it| *it.loss.get_or_insert_default() |= writers.contains(&handle));
         if self.unreported.len() < UNREPORTED_MAX {
             self.unreported.insert(file);
             self.records.put(Table::UnreportedLosses.key(file, 0), ());
