@@ -28,6 +28,7 @@ use brickfs_set::replication::{self, durability, read_check};
 use brickfs_set::transactions::power_loss::Phase;
 use brickfs_set::transactions::{Context, power_loss};
 use brickfs_set::{Asker, SetEngine, Stop};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Of a slot whose brick nobody has tried to open yet.
@@ -73,6 +74,8 @@ pub struct State {
     pub(super) devices: Arc<[Option<u64>]>,
     /// Orphans that a process or a grace time has left are deleted, as far as nobody has them open.
     pub(super) are_orphans_swept: bool,
+    /// Announced files that `stripes::reaper` has yet to check for an interrupted truncation.
+    pub(super) unchecked_opens: BTreeSet<(SetId, Gfid)>,
     pub(super) last_time: Timestamp,
     pub(super) snapshots: Snapshots,
     room: Room,
@@ -106,6 +109,7 @@ impl State {
             running: RunningRequests::default(),
             devices,
             are_orphans_swept: false,
+            unchecked_opens: BTreeSet::new(),
             last_time: Timestamp::default(),
             snapshots: Snapshots::new(),
             room: Room::default(),

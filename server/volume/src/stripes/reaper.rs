@@ -24,9 +24,18 @@ use brickfs_set::admission::rules::stripes::is_resizing;
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Files that share their flushes.
 const BATCH_FILES: usize = 128;
+/// Announced files that are checked for an intent in the handshake, which has a timeout. Each check may read the disk.
+const HANDSHAKE_CHECKS_MAX: usize = 24_000;
+/// Further ones that each run checks.
+const RUN_CHECKS_MAX: usize = 16_384;
+/// Those that it checks without releasing the lock.
+const TURN_CHECKS: usize = 16;
+/// Most files that wait for a check. The intents of others are completed at the next call to their home.
+const UNCHECKED_MAX: usize = 1 << 20;
 
 /// Whether an orphan that nobody has open has to stay: a part belongs to its file, and a striped file is the reaper's.
 pub(crate) fn keeps(state: &mut State, orphan: ObjectRef) -> bool {
@@ -49,6 +58,7 @@ pub(crate) fn keeps(state: &mut State, orphan: ObjectRef) -> bool {
 pub async fn run(volume: &Volume) {
     let Some(stripes) = volume.stripes() else { return };
     filing::start(volume);
+    check_announced(volume);
     let led: Vec<SetId> = volume.lock().open_sets().map(|engine| engine.id()).collect();
     for set in led {
         let resizing = volume.lock().set(set).map(|engine| engine.store().resizing()).unwrap_or_default();
@@ -100,12 +110,30 @@ async fn reap_all(volume: &Volume, stripes: Stripes, set: SetId) {
 /// is completed as soon as somebody announces the file, and not only at the next call here.
 pub fn note_announced(state: &mut State, open: &[(ObjectRef, u32)]) {
     if state.map.stripes.is_some() {
-        for engine in state.bricks() {
-            let set = engine.id();
-            open.iter()
-                .filter(|(file, _)| file.home == set)
-                .for_each(|(file, _)| engine.store().note_if_resizing(file.gfid));
+        let (now, later) = open.split_at(open.len().min(HANDSHAKE_CHECKS_MAX));
+        now.iter().for_each(|(file, _)| check_intent(state, file.home, file.gfid));
+        let room = UNCHECKED_MAX.saturating_sub(state.unchecked_opens.len());
+        state.unchecked_opens.extend(later.iter().take(room).map(|(file, _)| (file.home, file.gfid)));
+    }
+}
+
+fn check_intent(state: &mut State, home: SetId, gfid: Gfid) {
+    if let Some(engine) = state.brick(home) {
+        engine.store().note_if_resizing(gfid);
+    }
+}
+
+/// Checks some of the files that handshakes have left.
+fn check_announced(volume: &Volume) {
+    for _ in 0..RUN_CHECKS_MAX / TURN_CHECKS {
+        let (mut state, begun) = (volume.lock(), Instant::now());
+        for _ in 0..TURN_CHECKS {
+            let Some((home, gfid)) = state.unchecked_opens.pop_first() else { return };
+            check_intent(&mut state, home, gfid);
         }
+        drop(state);
+        // Requests get the lock for at least as long.
+        std::thread::sleep(begun.elapsed());
     }
 }
 
