@@ -5,6 +5,7 @@ use crate::session::Session;
 use crate::types::ConnectError;
 use brickfs_common::ids::NodeId;
 use brickfs_proto::convert::fops::ServerMessage;
+use brickfs_proto::hello_pages;
 use brickfs_proto::v1::{Call, Reply};
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, Stream, StreamExt as _};
@@ -45,7 +46,8 @@ impl Handshake {
     /// The messages to send. This ends the stream of an earlier attempt.
     pub fn calls(&self) -> impl Stream<Item = Call> + Send + use<> {
         let (session, (number, hello)) = (self.0.clone(), self.0.hello());
-        stream::iter([hello]).chain(stream::poll_fn(move |context| session.poll_outgoing(number, context)))
+        stream::iter(hello_pages::split(hello))
+            .chain(stream::poll_fn(move |context| session.poll_outgoing(number, context)))
     }
 
     /// Takes the node's first message and its shared memory. `unreachable` makes the error for a failure that may pass.

@@ -50,9 +50,9 @@ impl Connection for Grpc {
             let (options, mut reopened) = (&handshake.0.options, None);
             if let Some(channel) = self.channel.take().filter(|_| is_repeated) {
                 let no_node = |reason| ConnectError::NoNode { node: handshake.node().unwrap_or_default(), reason };
-                reopened = tokio::time::timeout(KEEP_ALIVE, open_over(handshake, channel, Arc::default(), &no_node))
-                    .await
-                    .ok();
+                let limit = handshake.0.handshake_timeout(KEEP_ALIVE);
+                reopened =
+                    tokio::time::timeout(limit, open_over(handshake, channel, Arc::default(), &no_node)).await.ok();
             }
             let (replies, channel) = match (reopened, &options.target) {
                 (Some(Ok(opened)), _) => opened,
@@ -70,7 +70,7 @@ impl Connection for Grpc {
 async fn open_at_any(handshake: &Handshake, sockets: &[PathBuf]) -> Result<Opened, ConnectError> {
     let mut last = ConnectError::NoServer { path: PathBuf::new(), reason: "no socket was given".into() };
     for path in sockets {
-        match tokio::time::timeout(HANDSHAKE_TIMEOUT, open_at(handshake, path)).await {
+        match tokio::time::timeout(handshake.0.handshake_timeout(HANDSHAKE_TIMEOUT), open_at(handshake, path)).await {
             Ok(Ok(opened)) => return Ok(opened),
             Ok(Err(error)) => last = error,
             Err(_) => last = ConnectError::NoServer { path: path.clone(), reason: "it does not answer".into() },
@@ -174,7 +174,7 @@ async fn open_over_tls(
         let channel = channel.map_err(|error| no_node(describe(&Status::from_error(Box::new(error)))))?;
         open_over(handshake, channel, Arc::default(), no_node).await
     };
-    let opened = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect).await;
+    let opened = tokio::time::timeout(handshake.0.handshake_timeout(HANDSHAKE_TIMEOUT), connect).await;
     opened.unwrap_or_else(|_| Err(no_node("the connection timed out".into())))
 }
 

@@ -22,6 +22,7 @@ pub mod lock_proofs;
 pub mod locks;
 pub mod membership;
 pub mod name;
+pub mod open_files;
 pub mod path_window;
 pub mod quota;
 pub mod replicate;

@@ -6,6 +6,7 @@ use brickfs_common::fop::{Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::leases::Lease;
 use brickfs_common::name::Name;
+use brickfs_common::open_files;
 use brickfs_common::quota::report::HAS_QUOTAS;
 use brickfs_common::volume_spec::{Atime, ReadCheck, atime_of, read_check_of};
 use brickfs_common::writeback::{Offer, Queued, Status};
@@ -68,6 +69,10 @@ pub trait Backend: Send + Sync {
     /// Whether the volume has quotas.
     fn has_quotas(&self) -> bool {
         false
+    }
+    /// How many files may be open. It rises when the last node is upgraded.
+    fn open_files_max(&self) -> usize {
+        open_files::MOUNT_MAX
     }
     /// Counts the sessions.
     fn session(&self) -> u64;
@@ -183,6 +188,10 @@ impl Backend for Volume {
 
     fn atime(&self) -> Atime {
         atime_of(&self.map().options)
+    }
+
+    fn open_files_max(&self) -> usize {
+        open_files::limit_of(&self.map())
     }
 
     fn session(&self) -> u64 {

@@ -2,6 +2,7 @@
 //! domain types of `brickfs-common`. Generated types are used in `convert` and in service files only.
 
 pub mod convert;
+pub mod hello_pages;
 pub mod session_body;
 
 /// Generated types of `brickfs.v1`.

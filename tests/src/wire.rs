@@ -2,6 +2,7 @@
 
 use crate::eventually::eventually_ok;
 use anyhow::{Context as _, bail, ensure};
+use brickfs_proto::hello_pages;
 use brickfs_proto::v1::{Call, Hello, Reply, Welcome};
 use bytes::{Buf as _, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
@@ -168,7 +169,9 @@ impl Session {
     /// Greets over a connection that is there; with what is answered.
     pub async fn over(mut connection: Connection, greeting: &Call) -> anyhow::Result<(Session, Welcome)> {
         let mut call = connection.call(SESSION).await?;
-        call.send(message(greeting), false).await?;
+        for page in hello_pages::split(greeting.clone()) {
+            call.send(message(&page), false).await?;
+        }
         let (send, body) = call.start_reading().await?;
         let mut session = Session { send, body, received: BytesMut::new(), request: 0, _connection: connection };
         let reply = session.read().await?;

@@ -82,6 +82,11 @@ impl Opens {
         self.counts.contains_key(gfid)
     }
 
+    /// The number of open objects.
+    pub fn objects_count(&self) -> usize {
+        self.counts.len()
+    }
+
     /// Nobody waits for this call any more, but it may still run.
     pub fn abandon(&mut self, request: u64, effect: OpenEffect) {
         let may_open = matches!(effect, OpenEffect::Opens(_) | OpenEffect::Makes | OpenEffect::MayOpen);

@@ -28,7 +28,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+/// A handshake gets another second for so many open files, which take 2 Mbit.
+const FILES_PER_SECOND: usize = 10_000;
+
 impl Session {
+    /// The timeout of the next handshake. A fixed one would never let a mount with many open files back over a slow link.
+    pub(crate) fn handshake_timeout(&self, base: Duration) -> Duration {
+        base + Duration::from_secs((self.lock().opens.objects_count() / FILES_PER_SECOND) as u64)
+    }
+
     /// The session, if there is one and the lease is good for a while yet: until two thirds of it are over what is
     /// this machine's may be read without asking (PROTOCOL 16).
     pub(crate) fn session_with_lease(&self, now: Instant) -> Option<u64> {

@@ -155,6 +155,7 @@ impl State {
         let due = self.holds.take_due(now);
         self.release(due);
         self.send_releases();
+        self.update_open_limit();
     }
 
     /// The sizes of the tables.

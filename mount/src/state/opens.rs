@@ -143,8 +143,14 @@ impl State {
         }
     }
 
+    /// A handshake also names the files whose releases wait.
+    pub(super) fn update_open_limit(&mut self) {
+        self.holds.set_limit(self.backend.open_files_max().saturating_sub(self.releases.waiting_files()));
+    }
+
     /// ENFILE if no further object may be opened, even after the idle ones are released.
     pub fn make_room_to_open(&mut self) -> Result<(), Errno> {
+        self.update_open_limit();
         if !self.holds.has_room() {
             self.release_idle();
         }

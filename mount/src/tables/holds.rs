@@ -7,11 +7,10 @@
 use super::cached::Heard;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
+use brickfs_common::open_files::UNPAGED_MAX;
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// Most objects open on the brick: a greeting names them all, in one message.
-pub const OPEN_MAX: usize = 24_000;
 /// Most objects held that nobody has open.
 const IDLE_MAX: usize = 4096;
 /// Most opens that the brick goes on counting of an object that is never idle: each needs its own release.
@@ -38,6 +37,8 @@ pub struct Holds {
     /// and closed again since.
     idle: VecDeque<(Gfid, Instant)>,
     hold: Duration,
+    /// Most objects in `held`.
+    limit: usize,
 }
 
 /// Releases to send: an object, and how often the brick counts it as open.
@@ -46,12 +47,17 @@ pub type Releases = Vec<(ObjectRef, u32)>;
 impl Holds {
     /// Nothing is open. Objects are held for `hold` after the last close, or not at all if that is zero.
     pub fn new(hold: Duration) -> Holds {
-        Holds { held: HashMap::new(), idle: VecDeque::new(), hold }
+        Holds { held: HashMap::new(), idle: VecDeque::new(), hold, limit: UNPAGED_MAX }
+    }
+
+    /// Sets how many objects may be open. A lower limit closes none.
+    pub fn set_limit(&mut self, limit: usize) {
+        self.limit = limit;
     }
 
     /// Whether one more object may be opened.
     pub fn has_room(&self) -> bool {
-        self.held.len() < OPEN_MAX
+        self.held.len() < self.limit
     }
 
     /// Opens a descriptor of an object that the brick counts as open; false if it does not.

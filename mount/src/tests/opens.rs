@@ -144,3 +144,14 @@ fn closing_many_files_at_once_leaves_room_for_other_calls() {
     (1..count).for_each(|_| assert!(matches!(rig.answer(done()), Fop::Release { .. })));
     assert!(rig.waiting().is_empty());
 }
+
+#[test]
+fn a_mount_holds_250_000_files() {
+    Rig::new().fs.with(|state| {
+        for number in 0..250_000_u128 {
+            assert_eq!(state.make_room_to_open(), Ok(()), "{number}");
+            state.holds.opened(ObjectRef { gfid: Gfid(number.to_be_bytes()), home: SetId(0) });
+        }
+        assert_eq!(state.make_room_to_open(), Err(Errno::ENFILE));
+    });
+}

@@ -14,6 +14,7 @@ use brickfs_common::ids::{ClientId, ClusterId, Gfid, VolumeId};
 use brickfs_common::lock_proofs::LockProof;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use brickfs_common::name::{NAME_MAX, Name, TARGET_MAX};
+use brickfs_common::open_files;
 use bytes::Bytes;
 
 /// `flags` of OP_MAKE_FILE.
@@ -44,8 +45,6 @@ const PAGE_ENTRIES_MAX: u64 = 4096;
 const XATTR_VALUE_MAX: usize = 65536;
 /// Longest volume name in bytes that a greeting may carry.
 const VOLUME_NAME_MAX: usize = 255;
-/// Most open objects that a greeting may carry.
-const OPEN_OBJECTS_MAX: usize = 65536;
 
 /// What a client sends.
 #[derive(Clone, PartialEq, Debug)]
@@ -122,6 +121,7 @@ impl From<Hello> for v1::Call {
             host: h.origin.host.unwrap_or_default(),
             pid: h.origin.pid.unwrap_or_default(),
             release: h.origin.version.unwrap_or_default(),
+            is_page: false,
         };
         v1::Call { hello: Some(hello), ..v1::Call::default() }
     }
@@ -351,7 +351,7 @@ impl TryFrom<v1::Call> for ClientMessage {
 }
 
 fn read_hello(h: v1::Hello) -> Result<Hello, Errno> {
-    let is_too_much = h.open_objects.len() > OPEN_OBJECTS_MAX || h.locks.len() > LOCKS_OF_CLIENT_MAX;
+    let is_too_much = h.open_objects.len() > open_files::HANDSHAKE_MAX || h.locks.len() > LOCKS_OF_CLIENT_MAX;
     if h.volume.len() > VOLUME_NAME_MAX || h.epochs.len().max(h.reclaimed_in.len()) > SET_IDS_MAX || is_too_much {
         return Err(Errno::EINVAL);
     }

@@ -14,6 +14,7 @@ mod interrupted_creates;
 mod joins;
 mod lock_reclaims;
 mod lost_stores;
+mod many_open_files;
 mod membership;
 mod partitions;
 mod playground;

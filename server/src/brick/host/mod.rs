@@ -49,9 +49,11 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::fop::{Hello, VolumeNews};
 use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
+use brickfs_common::open_files::HAS_PAGED_HANDSHAKES;
 use brickfs_common::quota::report::HAS_QUOTAS;
 use brickfs_common::snapshot::serving::add_standbys;
 use brickfs_common::snapshot::split_name;
+use brickfs_common::versions::CLUSTER_VERSION_0_5;
 use brickfs_lifecycle::ways::Ways;
 use brickfs_set::Stop;
 use brickfs_set::replication::MemberMessage;
@@ -206,7 +208,10 @@ impl Host {
 
     /// Takes over the version of a cluster state, before its maps.
     pub fn note_cluster_version(&self, version: u32) {
-        self.context.ways.cluster_version.store(version, Ordering::Relaxed);
+        if self.context.ways.cluster_version.swap(version, Ordering::Relaxed) != version {
+            // The news depend on it.
+            lock(&self.table).started.values().for_each(|served| served.note_change());
+        }
     }
 
     /// Takes over the volumes of a cluster state, before its maps.
@@ -284,6 +289,9 @@ impl Host {
         }
         if self.has_quotas(served.id) {
             Arc::make_mut(&mut map).options.insert(HAS_QUOTAS.to_owned(), "on".to_owned());
+        }
+        if self.context.ways.cluster_version.load(Ordering::Relaxed) >= CLUSTER_VERSION_0_5 {
+            Arc::make_mut(&mut map).options.insert(HAS_PAGED_HANDSHAKES.to_owned(), "on".to_owned());
         }
         if let Some(volume) = split_name(&map.name).1.and_then(|_| self.volume_named(split_name(&map.name).0)) {
             add_standbys(Arc::make_mut(&mut map), &volume.map);

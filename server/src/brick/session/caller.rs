@@ -1,11 +1,11 @@
 //! A session as one shard sees it: how its calls enter the volume. All of this runs on the shard's worker.
 
 use crate::brick::activity::Activity;
-use crate::brick::session::visitors::OPENS_MAX;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{CallHeader, FEATURE_STAND_IN, Fop, Hello};
 use brickfs_common::ids::ClientId;
 use brickfs_common::leases::LeaseRequest;
+use brickfs_common::open_files;
 use brickfs_set::Stop;
 use brickfs_set::leases::Recalls;
 use brickfs_volume::Volume;
@@ -76,7 +76,7 @@ impl Caller {
         is_remote: bool,
     ) -> Option<Applicant> {
         if let Some(report) = request.report.as_mut().filter(|_| is_remote) {
-            report.opened.truncate(OPENS_MAX.saturating_sub(self.open_count()));
+            report.opened.truncate(open_files::SERVER_MAX.saturating_sub(self.open_count()));
         }
         leases::apply(&self.volume, (self.client, self.session), header, fop, request)
     }
@@ -107,7 +107,7 @@ impl Caller {
 
     /// The refusal for a remote client's call that opens one object too many.
     pub(super) fn check_opens(&self, fop: &Fop) -> Option<Stop> {
-        (fop.opens() && self.open_count() >= OPENS_MAX).then_some(Stop::Failed(Errno::ENFILE))
+        (fop.opens() && self.open_count() >= open_files::SERVER_MAX).then_some(Stop::Failed(Errno::ENFILE))
     }
 
     /// For a client that cannot compute the set of a new name: corrects the header if this shard has that set, and

@@ -31,11 +31,12 @@ use crate::security::rules::SESSION;
 use crate::workers::ConnectionTasks;
 use brickfs_common::cluster::fleet_rights::Tenant;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::{Fop, FopReply, VolumeNews};
+use brickfs_common::fop::{Fop, FopReply, Hello, VolumeNews};
 use brickfs_common::ids::ClientId;
 use brickfs_common::leases::LeaseRequest;
 use brickfs_common::volume_spec::has_checksums;
 use brickfs_proto::convert::fops::{ClientMessage, ServerMessage};
+use brickfs_proto::hello_pages::Pages;
 use brickfs_proto::session_body::{self, CallStream};
 use brickfs_proto::v1::fops_server::SERVICE_NAME;
 use brickfs_proto::v1::{Call, Op, Reply};
@@ -161,10 +162,7 @@ impl FopsService {
         mut calls: CallStream,
         replies: &Replies,
     ) -> Result<(), Status> {
-        let first = calls.try_next().await?.ok_or_else(|| Status::invalid_argument("the stream is empty"))?;
-        let Ok(ClientMessage::Hello(mut hello)) = ClientMessage::try_from(first) else {
-            return Err(Status::invalid_argument("the first message must be a well-formed Hello"));
-        };
+        let mut hello = read_hello(&mut calls).await?;
         let (ender, mut ends) = mpsc::channel(1);
         let ender = Ender(ender);
         let opened = opening::open(self, &mut hello, visitor.as_ref(), &ender).await;
@@ -190,6 +188,8 @@ impl FopsService {
         let served = routes.served.clone();
         let replies = Arc::new(Replies { same_host, silence: served.silence.clone(), ..replies.clone() });
         served.activity.connected(&hello, source);
+        // The list can take megabytes, and the volume has its own.
+        drop(std::mem::take(&mut hello.open_objects));
         let refused = || self.note_refusal(who.clone(), &hello.volume, "a read-only client attempted a change");
         let ended = tokio::select! {
             biased;
@@ -303,6 +303,19 @@ impl FopsService {
         }
         Ok(visitor.take_room(call).await)
     }
+}
+
+/// Reads the handshake with which a stream begins.
+async fn read_hello(calls: &mut CallStream) -> Result<Hello, Status> {
+    let mut pages = Pages::default();
+    while let Some(call) = calls.try_next().await? {
+        match pages.add(call)?.map(ClientMessage::try_from) {
+            None => {}
+            Some(Ok(ClientMessage::Hello(hello))) => return Ok(hello),
+            Some(_) => return Err(Status::invalid_argument("the first message must be a well-formed Hello")),
+        }
+    }
+    Err(Status::invalid_argument("the stream has ended without a handshake"))
 }
 
 /// Ends when the client is not let in any more; never for one that needs no grant.

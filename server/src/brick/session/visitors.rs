@@ -15,8 +15,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-/// Objects that one mount may have open on a node: as many as its greeting can tell of.
-pub const OPENS_MAX: usize = 65_536;
 /// Sessions that one client may begin in a second, and at once after a pause: each costs a look at the volume.
 const SESSIONS_PER_S: u32 = 20;
 const SESSIONS_AT_ONCE: u32 = 64;
@@ -26,8 +24,10 @@ const SHARES_MAX: usize = 2 * CLIENTS_MAX;
 const SHARED_MOUNTS_MAX: usize = 16_384;
 /// What a lock that may be waited for counts as: a client has 960 of them.
 const LOCK_BYTES: u32 = 64 << 10;
-/// So many open objects and locks in a greeting cost as much as beginning another session.
-const SAID_FOR_ONE: usize = 1_000;
+/// So many locks in a handshake cost as much as beginning another session.
+const LOCKS_PER_SESSION: usize = 1_000;
+/// So do so many open objects. A failover can take several handshakes in a row, each with all files of a mount.
+const OPENS_PER_SESSION: usize = 16_000;
 /// Replies of one session that wait to be sent. Those of calls have room each, so they never fill it, and a thread that
 /// serves others too never waits for this client to read.
 pub const REPLIES_MAX: usize = ((OWN_BYTES + SHARED_MAX_BYTES) / CALL_BYTES) as usize + 1_024;
@@ -120,7 +120,7 @@ impl Visitor {
 
     /// A greeting that says much costs as much as several.
     pub fn pay_for(&self, hello: &Hello) {
-        let said = (hello.open_objects.len() + hello.locks.len()) / SAID_FOR_ONE;
+        let said = hello.open_objects.len() / OPENS_PER_SESSION + hello.locks.len() / LOCKS_PER_SESSION;
         if let Some(share) = self.visitors.shares().get_mut(&self.tenant) {
             share.begun.spend(said as u32);
         }
