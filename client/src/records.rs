@@ -44,6 +44,8 @@ pub enum Table {
     UnsyncedDirectories,
     /// By file: no fsync has reported its loss.
     UnreportedLosses,
+    /// By file: the error of a lost write, which keeps it from replacing another file.
+    IncompleteFiles,
 }
 
 impl Table {

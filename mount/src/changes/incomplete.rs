@@ -2,6 +2,7 @@
 //! file may not replace another one until it is emptied, or until an fsync has reported the loss.
 
 use brickfs_client::mistakes::Mistake;
+use brickfs_client::records::{Records, Table};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use std::collections::BTreeMap;
@@ -14,21 +15,33 @@ const FILES_MAX: usize = 16_384;
 pub struct Incomplete {
     newer: BTreeMap<Gfid, Errno>,
     older: BTreeMap<Gfid, Errno>,
+    records: Records,
 }
 
 impl Incomplete {
+    /// Takes over the files of earlier processes, and saves later ones.
+    pub fn restore(&mut self, records: &Records) {
+        self.records = records.clone();
+        records.load::<Errno>(Table::IncompleteFiles).into_iter().for_each(|(key, errno)| self.add(key.gfid, errno));
+    }
+
     pub fn add(&mut self, file: Gfid, errno: Errno) {
         if self.newer.len() >= FILES_MAX {
+            for oldest in self.older.keys().filter(|it| !self.newer.contains_key(*it)) {
+                self.records.remove(Table::IncompleteFiles.key(*oldest, 0));
+            }
             self.older = std::mem::take(&mut self.newer);
         }
         if !Mistake::ForgetsLostWrite.is_planted() {
-            self.newer.entry(file).or_insert(errno);
+            let first = *self.newer.entry(file).or_insert(errno);
+            self.records.put(Table::IncompleteFiles.key(file, 0), first);
         }
     }
 
     pub fn forget(&mut self, file: Gfid) {
-        self.newer.remove(&file);
-        self.older.remove(&file);
+        if [self.newer.remove(&file), self.older.remove(&file)].iter().any(Option::is_some) {
+            self.records.remove(Table::IncompleteFiles.key(file, 0));
+        }
     }
 
     /// The result of a rename that would put this file in the place of another one.

@@ -457,6 +457,7 @@ impl<W> Changes<W> {
             self.durability.restore(records);
         }
         self.reports.restore(records);
+        self.incomplete.restore(records);
     }
 
     /// An earlier process has died with its queues and its unreported errors. The next syncfs flushes the volume and fails.

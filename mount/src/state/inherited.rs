@@ -13,7 +13,7 @@
 //! ```
 
 use super::State;
-use crate::ledger::{Inheritance, marks};
+use crate::ledger::{Inheritance, InodeRecord, marks};
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
 use crate::tables::lock_owners::LockOwners;
@@ -72,11 +72,14 @@ impl Descriptor {
     }
 }
 
+fn queued_inodes(inodes: &[InodeRecord]) -> HashSet<u64> {
+    inodes.iter().filter(|it| it.marks & marks::QUEUED != 0).map(|it| it.ino).collect()
+}
+
 impl Inheritance {
     /// The open inodes whose cached pages may show lost writes, or depend on locks that no server has confirmed yet.
     pub fn stale_inodes(&self) -> BTreeSet<u64> {
-        let queued: HashSet<u64> =
-            self.inodes.iter().filter(|it| it.marks & marks::QUEUED != 0).map(|it| it.ino).collect();
+        let queued = queued_inodes(&self.inodes);
         let is_stale = |it: &Descriptor| it.is_broken || it.is_locked || self.had_backlog || queued.contains(&it.ino);
         Descriptor::load_all(&self.records).into_iter().filter(is_stale).map(|it| it.ino).collect()
     }
@@ -102,6 +105,15 @@ impl State {
             return HashSet::new();
         }
         Descriptor::load_all(records).into_iter().filter(Descriptor::changes_pages).map(|it| it.ino).collect()
+    }
+
+    /// Keeps the files whose writers have lost their buffers from replacing others. It must run before the ledger's marks
+    /// are rewritten, because this process may die too.
+    pub(super) fn note_lost_buffers(&mut self, inodes: &[InodeRecord], records: &Records) {
+        let queued = queued_inodes(inodes);
+        for writer in Descriptor::load_all(records).into_iter().filter(|it| it.is_broken && queued.contains(&it.ino)) {
+            self.changes.incomplete.add(writer.key.gfid, Errno::EIO);
+        }
     }
 
     /// Restores the descriptors and lock owners, after the inodes. Returns what the servers have to keep for them.
@@ -201,6 +213,7 @@ impl State {
     pub(super) fn note_refused_pages(&mut self, handle: u64) {
         if let Some(file) = self.file(handle).ok().filter(|_| self.is_broken(handle)) {
             self.changes.keep_unreported(file.object.gfid);
+            self.changes.lose_write(handle, Errno::EIO);
         }
     }
 

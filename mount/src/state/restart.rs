@@ -11,6 +11,7 @@ impl State {
         inheritance.stale_inodes().into_iter().for_each(|ino| self.invalidate(ino));
         let Inheritance { generation, inodes, had_backlog, records } = inheritance;
         self.changes.restore(&records);
+        self.note_lost_buffers(&inodes, &records);
         self.files.start_generation(generation);
         self.dirs.start_generation(generation);
         if generation > 0 {
@@ -50,7 +51,11 @@ impl State {
 
     /// For an fsync: fails once if changes of an inode may have died with an earlier process.
     pub fn report_inherited_loss(&mut self, ino: u64) -> Result<(), Errno> {
-        self.report_marks(ino, marks::LOST_WRITES | marks::LOST_BACKLOG)
+        let result = self.report_marks(ino, marks::LOST_WRITES | marks::LOST_BACKLOG);
+        if let Some(object) = self.tables.object(ino).filter(|_| result.is_err()) {
+            self.changes.incomplete.forget(object.gfid);
+        }
+        result
     }
 
     /// The same for a rename or a link.

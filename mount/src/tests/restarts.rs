@@ -130,6 +130,41 @@ fn a_new_descriptor_s_fsync_reports_the_writes_that_were_queued() {
     }
 }
 
+/// Buffers a write to file 7 in a first process.
+fn buffer_write(saved: &Saved) -> Rig {
+    let first = saved.start(0);
+    let (ino, handle) = first.open_file(7);
+    first.write(ino, handle, 0, b"x").take().unwrap();
+    first
+}
+
+fn replace_8_by_7(rig: &Rig) -> Answered<()> {
+    let flags = RenameFlags::from_bits(0).unwrap();
+    ask!(rig, rename(ME, (ROOT, b"file7"), (ROOT, b"file8"), flags))
+}
+
+#[test]
+fn a_file_that_has_lost_a_write_replaces_no_other_until_an_fsync_has_failed() {
+    for errno in [Errno::EIO, Errno::ENOSPC] {
+        let saved = Saved::default();
+        let first = buffer_write(&saved);
+        if errno == Errno::ENOSPC {
+            first.answer(refused(errno));
+        }
+        saved.start(1);
+        let rig = saved.start(2);
+        rig.file(7);
+        rig.file(8);
+        assert_eq!([replace_8_by_7(&rig).take(), replace_8_by_7(&rig).take()], [Err(errno); 2]);
+        assert_eq!(fsync(&rig, rig.open_file(7)), Err(Errno::EIO));
+        let rig = saved.start(3);
+        rig.file(7);
+        rig.file(8);
+        replace_8_by_7(&rig);
+        assert_eq!(rig.waiting(), ["Rename"]);
+    }
+}
+
 #[test]
 fn an_answered_direct_write_is_not_reported_as_lost() {
     let saved = Saved::default();
