@@ -44,6 +44,10 @@ impl Incomplete {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.newer.is_empty() && self.older.is_empty()
+    }
+
     /// The result of a rename that would put this file in the place of another one.
     pub fn check(&self, file: Gfid) -> Result<(), Errno> {
         let Some(errno) = self.newer.get(&file).or(self.older.get(&file)) else { return Ok(()) };

@@ -226,6 +226,32 @@ impl Fs {
         removed.done()
     }
 
+    /// The object of a name in a rename. The kernel may have cached a name that the tables lack, as it has just after a
+    /// restart. If the mount has lost any change, such a name costs a lookup.
+    async fn object_to_check(
+        self: &Arc<Self>,
+        caller: Caller,
+        (parent, name): (u64, &[u8]),
+        known: Option<u64>,
+    ) -> Result<Option<ObjectRef>, Errno> {
+        if let Some(ino) = known {
+            return Ok(self.object(ino).ok());
+        }
+        let has_losses = self.with(|state| {
+            !state.changes.incomplete.is_empty() || state.changes.late_failures().first_error().is_some()
+        });
+        if !has_losses || !self.may_be_cached((parent, name)) {
+            return Ok(None);
+        }
+        let (parent, name) = self.named(parent, name)?;
+        let reply = self.call(caller, Fop::Lookup { parent, name }).await?.reply;
+        match reply.result {
+            Ok(_) => Ok(reply.attr.as_ref().map(object_of)),
+            Err(Errno::ENOENT) => Ok(None),
+            Err(errno) => Err(errno),
+        }
+    }
+
     /// Renames.
     pub async fn rename(
         self: &Arc<Self>,
@@ -240,13 +266,15 @@ impl Fs {
             (keys, keys.map(|key| state.tables.find(key)))
         });
         self.barrier(caller, Operation::Rename(known)).await?;
-        if let Some((ino, moved)) = known[0].and_then(|ino| Some((ino, self.object(ino).ok()?))) {
+        let moved = self.object_to_check(caller, old, known[0]).await?;
+        if let Some(moved) = moved {
             self.with(|state| {
+                let ino = known[0].unwrap_or_else(|| state.tables.ino(&moved.gfid));
                 state.changes.take_late_failure(moved.gfid, Reporter::NewName).and(state.report_incomplete(ino))
             })?;
         }
-        if known[1].is_some() {
-            let moved = [known[0], known[1].filter(|_| flags.exchange)].map(|ino| self.object(ino?).ok());
+        if let Some(replaced) = self.object_to_check(caller, new, known[1]).await? {
+            let moved = [moved, flags.exchange.then_some(replaced)];
             self.with(|state| moved.iter().flatten().try_for_each(|it| state.changes.incomplete.check(it.gfid)))?;
             if !flags.exchange && self.has_writeback() {
                 Box::pin(self.check_removal(caller, new)).await?;

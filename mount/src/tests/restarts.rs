@@ -166,6 +166,18 @@ fn a_file_that_has_lost_a_write_replaces_no_other_until_an_fsync_has_failed() {
 }
 
 #[test]
+fn a_rename_checks_names_that_only_the_kernel_remembers() {
+    let saved = Saved::default();
+    let _first = buffer_write(&saved);
+    let rig = saved.start(1);
+    let renamed = replace_8_by_7(&rig);
+    for n in [7, 8] {
+        assert!(matches!(rig.answer(with(attr(n, Kind::File, 0))), Fop::Lookup { .. }));
+    }
+    assert_eq!(renamed.take(), Err(Errno::EIO));
+}
+
+#[test]
 fn an_answered_direct_write_is_not_reported_as_lost() {
     let saved = Saved::default();
     let first = saved.start(0);
