@@ -26,6 +26,8 @@ pub enum Table {
     Sessions,
     /// By set: its last power loss.
     PowerLosses,
+    /// By object: the set that it has moved to.
+    Homes,
     /// By file, owner and first byte: a lock and its proof.
     Locks,
     /// By the same: an unlock or a downgrade without an answer.

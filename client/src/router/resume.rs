@@ -107,8 +107,9 @@ impl Router {
         let locked: HashMap<Gfid, ObjectRef> = locks.iter().map(|file| (file.0.gfid, file.0)).collect();
         for named in &reclaims.opens {
             // The mount may not know that the file has moved.
-            let object = *locked.get(&named.gfid).unwrap_or(named);
-            if object != *named {
+            let routed = ObjectRef { home: view.home(&named.gfid).unwrap_or(named.home), ..*named };
+            let object = locked.get(&named.gfid).copied().unwrap_or(routed);
+            if object != routed {
                 view.set_home(object);
             }
             self.of_set(object.home).reclaim_open(object);

@@ -6,7 +6,7 @@ mod saved;
 use super::headroom::Headrooms;
 use super::leases::Leases;
 use super::writeback::Writeback;
-use crate::records::Records;
+use crate::records::{Records, Table};
 use crate::routing::lock_use::LockUse;
 use crate::routing::placement::{Lead, choose_set};
 use crate::security::tls::Credentials;
@@ -245,6 +245,7 @@ impl VolumeView {
     pub fn set_home(&self, object: ObjectRef) -> usize {
         let mut known = self.write();
         known.homes.insert(object.gfid, object.home);
+        self.save_home(object.gfid, object.home);
         known.homes.len()
     }
 
@@ -255,7 +256,13 @@ impl VolumeView {
 
     /// Forgets the homes of all objects but these.
     pub fn keep_homes(&self, is_kept: impl Fn(&Gfid) -> bool) {
-        self.write().homes.retain(|gfid, _| is_kept(gfid));
+        self.write().homes.retain(|gfid, _| {
+            let stays = is_kept(gfid);
+            if !stays {
+                self.records.remove(Table::Homes.key(*gfid, 0));
+            }
+            stays
+        });
     }
 
     /// The epochs of all sets.

@@ -182,6 +182,26 @@ fn a_removed_file_stays_readable() {
 }
 
 #[test]
+fn a_removed_file_stays_readable_at_the_set_that_it_has_moved_to() {
+    play(volume(2, 1), |stage| {
+        let ([mut one, _other], entry) = (start(stage), stage.name(ROOT, 1));
+        stage.run(write_sync(stage.create(entry), 0, b"data"));
+        let object = object_of(stage.block_on(one.mount.look_up(entry)).unwrap());
+        let file = stage.block_on(one.mount.open(object, libc::O_RDONLY | libc::O_DIRECT)).unwrap();
+        stage.start_rebalance(&[1]);
+        stage.until_resized();
+        stage.sleep(2_000);
+        stage.run(unlink(entry));
+        one.restart(stage);
+        one.restart(stage);
+        stage.sleep(LONG_MS);
+        assert_eq!(one.read(stage, file).unwrap(), b"data");
+        one.close(stage, file);
+        stage.sleep(2_000);
+    });
+}
+
+#[test]
 fn an_old_mapping_cannot_change_what_a_new_descriptor_reads() {
     let read = || {
         play(volume(1, 1), |stage| {

@@ -4,7 +4,7 @@ use super::{Known, VolumeView};
 use crate::records::{Records, Table};
 use crate::routing::placement::Lead;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::{NodeId, SetId};
+use brickfs_common::ids::{Gfid, NodeId, SetId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,6 +29,7 @@ impl VolumeView {
         self.save_servers(&known);
         self.save_leads(&known);
         known.losses.iter().for_each(|(set, loss)| self.save_loss(*set, *loss));
+        known.homes.iter().for_each(|(gfid, home)| self.save_home(*gfid, *home));
     }
 
     /// The view that an earlier process has saved.
@@ -46,6 +47,7 @@ impl VolumeView {
             losses: losses.iter().map(|(key, (loss, _))| (SetId(key.number as u16), *loss)).collect(),
             identity_path,
             root,
+            homes: records.load::<SetId>(Table::Homes).into_iter().map(|(key, home)| (key.gfid, home)).collect(),
             ..Known::default()
         };
         Some(VolumeView {
@@ -72,6 +74,10 @@ impl VolumeView {
 
     pub(super) fn save_leads(&self, known: &Known) {
         self.records.put(Table::Leads.row(0), (&known.leads[..], &known.unreclaimed));
+    }
+
+    pub(super) fn save_home(&self, gfid: Gfid, home: SetId) {
+        self.records.put(Table::Homes.key(gfid, 0), home);
     }
 
     pub(super) fn save_loss(&self, set: SetId, loss: u64) {
