@@ -86,6 +86,7 @@ impl LateFailures {
     }
 
     /// Allows removals again. If they were refused, it returns the error that the caller has to report.
+    /// A syncfs must not call it: sync(2) arrives as one, and discards the error.
     pub fn allow_removals(&mut self) -> Result<(), Errno> {
         if std::mem::take(&mut self.keeps_sources) { Err(Errno::EIO) } else { Ok(()) }
     }

@@ -582,7 +582,7 @@ impl<W> Changes<W> {
         if !self.durability.flushed(covered, losses) {
             self.reports.fail_mount(Errno::EIO);
         }
-        self.reports.end_syncfs(mark).and(self.allow_removals())
+        self.reports.end_syncfs(mark)
     }
 
     fn report_loss(&mut self, file: Gfid, writers: Option<Vec<u64>>) -> Option<Gfid> {

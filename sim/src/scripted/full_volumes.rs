@@ -192,6 +192,8 @@ fn the_source_of_a_failed_copy_stays_until_a_sync_has_reported_the_failure() {
             stage.sleep(FIGURES_LAST_MS);
             stage.release(held);
             let change = |fop: Fop| stage.block_on(mount.change(fop)).err();
+            // A plain `sync` discards the result.
+            stage.block_on(mount.syncfs()).ok();
             let before = [unlink(source), unlink(source), rename(other, source)].map(change);
             assert_eq!(stage.block_on(mount.fsync_dir(ROOT)), Err(Errno::ENOSPC));
             stage.fill_disk(0, 0, None);
