@@ -43,7 +43,10 @@ impl Headrooms {
             *tables = Tables::default();
         }
         tables.files.insert(with_piece(file, 0), (project, set));
-        tables.reports.insert((project, set), (bytes, now));
+        let was_short = tables.reports.get(&(project, set)).is_some_and(|&(free, _)| free < MARGIN_BYTES);
+        if bytes > 0 || !was_short {
+            tables.reports.insert((project, set), (bytes, now));
+        }
     }
 
     /// Whether a file is far from its limits after so many more bytes. With `stripes` they may go to any set of its group.
@@ -56,7 +59,9 @@ impl Headrooms {
         let lasts = |free: u64| LASTS_MIN.max(Duration::from_secs(free / FILL_BYTES_PER_SECOND));
         let is_group_short = stripes.is_some_and(|stripes| {
             tables.reports.range((project, SetId(0))..=(project, SetId(u16::MAX))).any(|(&(_, other), &(free, at))| {
-                stripes.group_of(other) == stripes.group_of(set) && !fits(free) && age(at) < STRIPE_LASTS
+                // Zero only says that the set has not surveyed a quota lately, as after any idle second.
+                let is_short = free > 0 && !fits(free) && age(at) < STRIPE_LASTS;
+                is_short && stripes.group_of(other) == stripes.group_of(set)
             })
         });
         !is_group_short
@@ -78,10 +83,21 @@ mod tests {
         note(file, 0, 1 << 30);
         assert!(!known.has_room(other, 1, None, now) && !known.has_room(file, 1 << 30, None, now));
         assert_eq!([3, 4].map(|age| known.has_room(file, 1, None, now + Duration::from_secs(age))), [true, false]);
-        note(other, 1, 0);
+        note(other, 1, 1);
         let stripes = Stripes { count: 2, block_bytes: 1 << 20 };
         assert_eq!([None, Some(stripes)].map(|stripes| known.has_room(file, 1, stripes, now)), [true, false]);
         note(other, 0, 0);
         assert!(!known.has_room(file, 1, None, now));
+    }
+
+    #[test]
+    fn a_set_without_a_survey_neither_slows_nor_frees_its_stripe_group() {
+        let (known, now, file) = (Headrooms::default(), crate::clock::now(), Gfid([1; 16]));
+        known.note(file, Headroom { set: SetId(0), project: 1, bytes: 1 << 30 }, now);
+        let has_room_after = |bytes: u64| {
+            known.note(Gfid([2; 16]), Headroom { set: SetId(1), project: 1, bytes }, now);
+            known.has_room(file, 1, Some(Stripes { count: 2, block_bytes: 1 << 20 }), now)
+        };
+        assert_eq!([0, 1, 0, 1 << 30].map(has_room_after), [true, false, false, true]);
     }
 }

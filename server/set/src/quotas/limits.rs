@@ -128,15 +128,15 @@ pub fn refresh(set: &mut SetEngine, project: Project) {
     }
 }
 
-/// The bytes that the quotas above a project leave if the other sets use their slack. Zero without a recent survey.
-pub fn free_bytes(set: &SetEngine, project: Project) -> u64 {
+/// The bytes that the quotas above a project leave if the other sets use their slack. `None` without a recent survey.
+pub fn free_bytes(set: &SetEngine, project: Project) -> Option<u64> {
     let super::QuotaState { table, sets, limits: state, .. } = &set.quotas;
     let free = |(project, limits): (Project, Limits)| {
-        let used = state.allowances.get(&project).and_then(Allowance::used).map_or(u64::MAX, |used| used.bytes);
+        let used = state.allowances.get(&project).and_then(Allowance::used);
         let slacks = limits.slack(*sets).bytes.saturating_mul(sets.saturating_sub(1) as u64);
-        limits.bytes.map(|limit| limit.saturating_sub(used).saturating_sub(slacks))
+        limits.bytes.map(|limit| used.map(|used| limit.saturating_sub(used.bytes).saturating_sub(slacks)))
     };
-    limited(table, project).filter_map(free).min().unwrap_or(u64::MAX)
+    limited(table, project).filter_map(free).try_fold(u64::MAX, |least, free| Some(least.min(free?)))
 }
 
 /// The rule.

@@ -47,7 +47,9 @@ impl Gauge {
         }
         let capacity = space::capacity(engine).ok()?;
         let on_disks = if capacity.total_bytes == 0 { u64::MAX } else { capacity.spare_bytes };
-        let bytes = if is_full { 0 } else { on_disks.min(limits::free_bytes(engine, project)) };
+        let in_quotas = if is_full || on_disks == 0 { Some(0) } else { limits::free_bytes(engine, project) };
+        // Zero stands for an unknown usage, so a full set reports one byte.
+        let bytes = in_quotas.map_or(0, |free| free.min(on_disks).max(1));
         Some(Headroom { set: file.home, project, bytes })
     }
 }
