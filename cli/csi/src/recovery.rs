@@ -1,16 +1,14 @@
 //! Binds the pods' claims again after the node's mount has been replaced, so that a restarted container finds a live mount.
 //!
 //! The kubelet publishes a claim once for each pod. With `requiresRepublish` it would repeat the call, but also its walk for
-//! `fsGroup`. So the plugin compares its records with the mount table, which sends the volume no request.
+//! `fsGroup`. So the plugin checks the device of each recorded target, which sends the volume no request.
 
 use super::operations::{Operations, Reservation};
 use super::publications::{Publication, Publications};
 use super::target::Target;
-use super::volume::{OrStatus as _, VolumeMount, all_mounts};
+use super::volume::{OrStatus as _, VolumeMount};
 use anyhow::Context as _;
 use brickfs_admin::notice;
-use std::collections::HashMap;
-use std::path::PathBuf;
 use std::thread;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -46,11 +44,10 @@ impl Recovery {
     /// Starts an attempt for each target that does not show the node's mount. What fails here is left to the next poll.
     fn poll(&self) {
         let publications = self.records.list();
-        let (Ok(device), Ok(mounts)) = (self.mount.device(), all_mounts()) else { return };
-        let devices: HashMap<PathBuf, String> = mounts.into_iter().map(|mount| (mount.point, mount.device)).collect();
+        let Ok(device) = self.mount.device() else { return };
         for publication in publications {
             let Ok(target) = Target::find(&publication.path, &self.mount) else { continue };
-            if target.is_none_or(|target| devices.get(target.path()) != Some(&device))
+            if target.is_none_or(|target| target.visible_device().as_ref() != Some(&device))
                 && let Ok(attempt) = self.attempts.reserve(publication.path.clone())
             {
                 let recovery = self.clone();

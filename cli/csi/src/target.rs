@@ -48,11 +48,6 @@ impl Target {
         Ok(Some(Target(path)))
     }
 
-    /// The path, as the mount table spells it.
-    pub fn path(&self) -> &Path {
-        &self.0
-    }
-
     /// Whether the target's directory exists. This sends a mount no request.
     pub fn exists(&self) -> bool {
         !matches!(open_point(&self.0), Err(Errno::NOENT))
@@ -60,7 +55,12 @@ impl Target {
 
     /// The device of the mount on the target. This sends it no request.
     pub fn device(&self) -> Result<Option<String>, Status> {
-        Ok(mount_on(&self.0)?.map(|mount| mount.device))
+        Ok(mount_on(&self.0)?.map(|mount| self.visible_device().unwrap_or(mount.device)))
+    }
+
+    /// The device that a new container would get. The mount table lists a mount last even if it was put beneath another.
+    pub fn visible_device(&self) -> Option<String> {
+        Some(identify(open_point(&self.0).ok()?).ok()?.0)
     }
 
     /// Whether the mount on the target has lost its process. A live one may wait for a server.
@@ -104,14 +104,22 @@ impl Target {
             Err(Errno::EXIST) => {}
             made => made.or_status("create the target")?,
         }
-        // No container must start on the bare directory. This descriptor puts off the slow teardown of a dead mount.
-        let _earlier = open_point(&self.0).or_status("open the target")?;
+        let by_descriptor = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
+        // This descriptor also puts off the slow teardown of a dead mount.
+        let earlier = open_point(&self.0).or_status("open the target")?;
         if let Some(device) = self.device()? {
             self.detach_subpaths(&device)?;
+            // A container that starts on the bare directory writes to the node's disk. From Linux 6.5 it is never exposed.
+            // A mount on top would also reach running containers with mount propagation, without their `readOnly`.
+            let beneath = by_descriptor | MoveMountFlags::MOVE_MOUNT_BENEATH;
+            if mount_on(&self.0)?.is_some_and(|dead| dead.fs_type == FS_TYPE)
+                && rustix::mount::move_mount(&mount, "", &earlier, "", beneath).is_ok()
+            {
+                return detach(&self.0).or_status("detach the dead mount");
+            }
             detach_all(&self.0)?;
         }
         let point = open_point(&self.0).or_status("open the target")?;
-        let by_descriptor = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
         rustix::mount::move_mount(mount, "", point, "", by_descriptor).or_status("attach the bind mount")
     }
 

@@ -12,7 +12,7 @@ use brickfs_csi_proto::v1::{Empty, PublishRequest, VolumeStatsRequest};
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::kernel_mounts;
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::process::{Process, worker_of};
 use brickfs_tests::run::run;
 use brickfs_tests::site::{WITHIN, errno};
@@ -23,7 +23,7 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::{Code, Request};
 
 fn write_synced(path: &Path, bytes: i64) -> std::io::Result<()> {
@@ -274,6 +274,30 @@ fn targets_get_their_claims_back_after_the_mount_pod_has_died() {
             ensure!(errno(File::create(reader.join("new"))) == Some(libc::EROFS));
         }
         ensure!(mounts_on(&subpath) == 0 && is_dead(&foreign) && !ended.exists() && !vanished.exists());
+        Ok(())
+    });
+}
+
+#[test]
+fn a_target_never_shows_the_host_s_disk_while_it_is_bound_again() {
+    case(&[Need::Root, Need::Fuse, Need::Linux(6, 5)], |case| {
+        let mut driver = Driver::start(case, 1)?;
+        let (id, target) = (driver.create("a", MIB)?, driver.target("pod"));
+        driver.publish(&id, &target)?;
+        driver.node.kill();
+        driver.mounter.kill();
+        eventually("the mount is dead", WITHIN, || rustix::fs::statfs(&target).is_err())?;
+        driver.mounter = launch(&driver.site.dir, "mount")?;
+        driver.node = launch(&driver.site.dir, "node")?;
+        // A pause would miss the gap between two mounts.
+        let deadline = Instant::now() + WITHIN;
+        let first = loop {
+            match rustix::fs::statfs(&target) {
+                Ok(found) => break found,
+                Err(error) => ensure!(Instant::now() < deadline, "the target stays dead: {error}"),
+            }
+        };
+        ensure!(first.f_type != rustix::fs::statfs(&driver.site.dir)?.f_type && mounts_on(&target) == 1);
         Ok(())
     });
 }
