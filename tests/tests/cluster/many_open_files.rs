@@ -7,7 +7,7 @@ use brickfs_tests::case::case;
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::impostor::{Shown, connect};
-use brickfs_tests::needs::{MOUNT, Need, is_soak};
+use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::site::{self, ROOT, Site, WITHIN, errno, lookup};
 use brickfs_tests::wire::{Session, block_on, hello};
@@ -87,9 +87,8 @@ fn a_remote_client_announces_all_its_files_several_times_in_a_row() {
     });
 }
 
-/// With `SOAK=1` the mount has 200,000 files open.
 #[test]
-fn the_limit_rises_with_the_last_upgrade_and_the_files_survive_a_failover() {
+fn soak_the_limit_rises_with_the_last_upgrade_and_the_files_survive_a_failover() {
     case(MOUNT, |case| {
         let dir = case.in_memory()?;
         let mut nodes = Nodes::none(&dir)?;
@@ -100,7 +99,7 @@ fn the_limit_rises_with_the_last_upgrade_and_the_files_survive_a_failover() {
         nodes.wait_voters()?;
         let mut copies = Copies::start_on(nodes, dir, 1, 3)?;
         let mount = copies.mount_with(3, "mount", &["-o", "strict,timeout=60"])?;
-        let (path, total) = (mount.path().join("unlinked"), if is_soak() { 200_000 } else { UNPAGED_MAX });
+        let (path, total) = (mount.path().join("unlinked"), 200_000);
         let mut holders = hold(&mount.path().join("before"), UNPAGED_MAX)?;
         ensure!(errno(File::create_new(&path)) == Some(libc::ENFILE), "the older node could not take these files over");
 

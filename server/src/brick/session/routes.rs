@@ -152,7 +152,9 @@ fn part_for(served: &Served, index: usize, hello: &Hello) -> (Hello, Vec<OwnedLo
         return (part, Vec::new());
     }
     part.open_objects.retain(|(object, _)| served.index_of(object.home) == index);
-    let open: HashSet<Gfid> = part.open_objects.iter().map(|(object, _)| object.gfid).collect();
+    let locked: HashSet<Gfid> = part.locks.iter().map(|owned| owned.gfid).collect();
+    let open = part.open_objects.iter().map(|(object, _)| object.gfid);
+    let open: HashSet<Gfid> = open.filter(|gfid| locked.contains(gfid)).collect();
     let others = part.locks.extract_if(.., |owned| !open.contains(&owned.gfid)).collect();
     (part, others)
 }

@@ -325,10 +325,15 @@ impl Clients {
 
     /// Replaces all that a client has open by what it announces; answers what nobody has open any more.
     pub fn announce(&mut self, id: ClientId, opens: HashMap<Gfid, (SetId, u32)>) -> Vec<(Gfid, SetId)> {
+        let mut before = std::mem::take(&mut self.client(id).opens);
+        Arc::make_mut(&mut self.open_counts).reserve(opens.len().saturating_sub(before.len()));
         for (gfid, (_, count)) in &opens {
-            self.add_open(*gfid, i64::from(*count));
+            let known = before.remove(gfid).map_or(0, |(_, count)| count);
+            if *count != known {
+                self.add_open(*gfid, i64::from(*count) - i64::from(known));
+            }
         }
-        let before = std::mem::replace(&mut self.client(id).opens, opens);
+        self.client(id).opens = opens;
         self.client(id).counted_opens.clear();
         self.leases.unsubscribe(id);
         self.client(id).leased_since.get_or_insert_with(Instant::now);

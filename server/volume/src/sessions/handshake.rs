@@ -9,7 +9,8 @@ use crate::{Slot, State, Volume, stripes};
 use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
 use brickfs_common::leases::FEATURE_LOCAL_OPENS;
-use std::collections::HashSet;
+use std::cell::LazyCell;
+use std::collections::{HashMap, HashSet};
 
 /// What the answer to a handshake has to say about the volume.
 pub struct Accepted {
@@ -84,7 +85,7 @@ fn check(state: &mut State, hello: &Hello, owner: Option<Owner>) -> Result<(), S
 /// close the file here: a waiter would get its locks, and an unlinked file would be deleted on all replicas.
 fn has_taken_files_to_successor(state: &State, hello: &Hello) -> bool {
     let Some(client) = state.clients.by_id.get(&hello.client) else { return false };
-    let announced: HashSet<Gfid> = hello.open_objects.iter().map(|(object, _)| object.gfid).collect();
+    let announced = LazyCell::new(|| hello.open_objects.iter().map(|(object, _)| object.gfid).collect::<HashSet<_>>());
     let is_behind = |set: SetId| {
         state.map.sets.get(usize::from(set.0)).is_some_and(|known| epoch_of(&hello.epochs, set) > known.epoch)
     };
@@ -117,8 +118,10 @@ fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>, recla
         true => state.map.sets.iter().map(|set| set.epoch).collect(),
         false => hello.epochs.clone(),
     };
-    let opens = hello.open_objects.iter().filter(|(_, count)| *count > 0);
-    let closed = state.clients.announce(hello.client, opens.map(|(it, count)| (it.gfid, (it.home, *count))).collect());
+    let announced = hello.open_objects.iter().filter(|(_, count)| *count > 0);
+    let mut opens = HashMap::with_capacity(hello.open_objects.len());
+    opens.extend(announced.map(|(it, count)| (it.gfid, (it.home, *count))));
+    let closed = state.clients.announce(hello.client, opens);
     let client = state.clients.client(hello.client);
     (client.session, client.owner, client.is_too_old) = (hello.session, owner, is_too_old(hello));
     client.features = hello.features;

@@ -18,7 +18,7 @@ use brickfs_common::lock_proofs::{
 use brickfs_common::locks::{LockKind, LockRange};
 use brickfs_common::volume_spec::LOCK_RECLAIM;
 use ring::hmac;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Why a reclaim is refused.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -85,7 +85,9 @@ pub fn prove(state: &mut State, object: ObjectRef, owner: LockOwner, range: Lock
 
 /// Checks the locks of a handshake. One that fails costs the client all of them.
 pub fn verify(state: &mut State, hello: &Hello) -> Result<Reclaim, Refusal> {
-    let homes: HashMap<Gfid, SetId> = hello.open_objects.iter().map(|(object, _)| (object.gfid, object.home)).collect();
+    let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
+    let locked = hello.open_objects.iter().filter(|(object, _)| locked.contains(&object.gfid));
+    let homes: HashMap<Gfid, SetId> = locked.map(|(object, _)| (object.gfid, object.home)).collect();
     let (signer, mut reclaim) = (Signer::of(state), Reclaim::default());
     let mut missed_terms = HashMap::new();
     for claim in &hello.locks {
