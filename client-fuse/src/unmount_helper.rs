@@ -23,7 +23,7 @@ pub fn finish_writeback(mountpoint: &Path) -> anyhow::Result<()> {
             )
         }
         Err(_) => {
-            bail!("{}: queued changes have failed; the mount's log lists them", mountpoint.display())
+            bail!("{}: queued changes have failed; see the mount's log", mountpoint.display())
         }
     }
 }

@@ -65,7 +65,7 @@ impl LateFailures {
 
     /// An earlier process has died with a backlog, or with failures. Which changes those were is unknown.
     pub fn add_lost_backlog(&mut self) {
-        let text = "the serving process died before it had delivered or reported all queued changes";
+        let text = "the serving process died with an unknown number of changes: check all that were not synced";
         tracing::error!("{text}; this mount is synchronous until it is mounted again");
         (self.summary, self.first_error) = (Failures::new(1, text), Some(Errno::EIO));
         self.keep_sources();

@@ -250,6 +250,7 @@ fn a_lost_backlog_fails_fsync_the_unmount_helper_and_the_exit_code() {
         drop(directory);
         ensure!(errno(File::open(&new)?.sync_all()) == EIO);
         ensure!(helper()?.refused(32)?.contains("queued changes have failed"));
+        ensure!(mount.log().contains("an unknown number of changes"), "{}", mount.log());
         mount.main_process()?.signal(Signal::TERM)?;
         ensure!(mount.wait()?.code() == Some(32));
         Ok(())

@@ -79,7 +79,7 @@ impl Host {
         let silent = silent.map(|id| (id, "has not delivered its queued changes, which may be lost".to_owned()));
         let failed = if reports { served.activity.take_new_failures() } else { Vec::new() };
         let failed = failed.into_iter().map(|(id, Failures { count, first })| {
-            (id, format!("has lost {count} queued change(s), which its log lists; the first: {first}"))
+            (id, format!("has lost at least {count} queued change(s), see its log; the first: {first}"))
         });
         let describe = |(id, problem): (ClientId, String)| {
             let host = served.activity.host_of(id).map_or(String::new(), |host| format!(" on {host}"));
