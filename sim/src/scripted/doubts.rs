@@ -121,3 +121,23 @@ fn rot_on_all_replicas_is_not_accepted_while_an_incoming_brick_is_away() {
         stage.discard(to_incoming);
     });
 }
+
+#[test]
+fn a_copy_of_an_unconfirmed_piece_takes_the_place_of_its_lost_original() {
+    play(Scenario { nodes: 3, ..checksummed(2) }, |stage| {
+        let file = make_file(stage);
+        let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+        stage.kill(1);
+        // To the brick this looks like an unsynced write whose record is lost.
+        rot_before_outage(stage, file, 0, 0..1);
+        stage.restart(0);
+        let unconfirmed = stage.stored_data(0, 0, file);
+        stage.replace_brick(0, 1, 2);
+        stage.until(|| stage.in_sync(0).contains(&2));
+        stage.until_caught(repairs);
+        corrupt(stage, 0, file, 5, BadSector);
+        stage.discard(repairs);
+        assert!(stage.read(file) == unconfirmed);
+        stage.run(write(file, 0, &GOOD));
+    });
+}

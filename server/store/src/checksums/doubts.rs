@@ -19,6 +19,7 @@ use crate::fs::File;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -26,6 +27,9 @@ use std::sync::Arc;
 pub const CHANGED: Sum = [3, 0, 0, 0];
 /// The same for a damaged piece on a replica that has no room for its mark.
 pub const UNMARKED: Sum = [4, 0, 0, 0];
+
+/// Further copies of unconfirmed pieces count as damaged.
+const COPIES_MAX: usize = 512;
 
 /// The candidate that makes data with this checksum `Verdict::Provisional`.
 pub fn provisional(sum: Sum) -> Sum {
@@ -46,6 +50,8 @@ pub struct Doubts {
     pub has_stale_candidates: bool,
     /// The unconfirmed pieces that were accepted.
     pub unverified: Marks,
+    /// The marked pieces that a heal has copied from unconfirmed ones, with the checksums of what it copied.
+    pub copies: BTreeMap<([u8; 16], u64), Sum>,
 }
 
 /// What a replica knows of the membership of its set.
@@ -147,6 +153,19 @@ impl Ledger {
         unverified.insert_or_widen(gfid, pieces);
     }
 
+    /// Records whether a marked piece is a copy of an unconfirmed one, which may be replaced or damaged before the repair.
+    pub fn note_copy(&mut self, gfid: &Gfid, piece: u64, copy_of: Option<Sum>) {
+        self.drop_unmarked_copies();
+        let (copies, key) = (&mut self.header.state.doubts.copies, (gfid.0, piece));
+        copies.remove(&key);
+        copies.extend(copy_of.filter(|_| copies.len() < COPIES_MAX).map(|sum| (key, sum)));
+    }
+
+    fn drop_unmarked_copies(&mut self) {
+        let state = &mut self.header.state;
+        state.doubts.copies.retain(|(gfid, piece), _| state.marks.count(&Gfid(*gfid), only(*piece)) > 0);
+    }
+
     /// Lists the bytes that a file has lost in a crash without a logged truncation. Replicas compare their sizes instead.
     pub fn note_unexplained_cut(&mut self, gfid: &Gfid, lost: Range<u64>) -> Result<(), Errno> {
         if !lost.is_empty()
@@ -236,6 +255,7 @@ impl Ledger {
 
     /// Drops the candidates that a complete pass over the pieces in doubt has made unnecessary. It skips the marked ones.
     pub fn drop_checked_candidates(&mut self) {
+        self.drop_unmarked_copies();
         let marks = [&self.header.state.marks, &self.header.state.unreadable, &self.unconfirmed];
         self.candidates.retain(|gfid| marks.iter().any(|marks| marks.count(gfid, ALL) > 0));
     }

@@ -21,6 +21,8 @@ pub struct Inspected {
     pub verdict: Verdict,
     /// It has candidates instead of a checksum.
     pub is_in_doubt: bool,
+    /// It is marked only because it is a copy of another replica's unconfirmed piece.
+    pub is_copy: bool,
     /// The checksum of a good copy, if that is known.
     pub sum: Option<Sum>,
     /// A replica that was in sync in this epoch or later has missed no synced change of it.
@@ -29,12 +31,12 @@ pub struct Inspected {
 
 /// What a heal makes of a piece that its source cannot serve.
 pub enum Received {
-    /// The piece stays unconfirmed, and has a vote of its own.
+    /// The piece stays unconfirmed with a vote of its own, or stays a copy of such a piece.
     Unchanged,
     /// See `Verdict::Provisional`.
     Provisional(Vec<u8>),
-    /// The piece is marked. Without `data`, it keeps its bytes.
-    Damaged { data: Option<Vec<u8>>, sum: Option<Sum>, patch: Option<Patch>, is_in_doubt: bool },
+    /// The piece is marked. Without `data`, it keeps its bytes. `copy_of` is the checksum of an unconfirmed source.
+    Damaged { data: Option<Vec<u8>>, sum: Option<Sum>, patch: Option<Patch>, is_in_doubt: bool, copy_of: Option<Sum> },
 }
 
 impl Checksums {
@@ -51,6 +53,7 @@ impl Checksums {
             data: file.read(offset, PIECE).unwrap_or_default(),
             verdict: Verdict::Unknown,
             is_in_doubt: false,
+            is_copy: false,
             sum: None,
             unchanged_since: None,
         }))
@@ -110,6 +113,7 @@ impl Checksums {
             sum,
             patch: None,
             is_in_doubt: may_doubt && sum.is_none(),
+            copy_of: None,
         };
         self.receive(gfid, &file, &Vec::from_iter(damaged.iter().map(|(offset, sum)| (*offset, received(*sum)))))
     }
@@ -181,10 +185,12 @@ fn inspect(ledger: &mut Ledger, gfid: &Gfid, file: &File, piece: u64) -> Result<
     };
     let (data, newest) = (data.unwrap_or_default(), ledger.candidates_of(gfid, piece)?.pop());
     let is_unchanged = verdict != Verdict::Provisional && newest.is_some_and(|it| !cancels_earlier(&it));
+    let copy_of = ledger.header.state.doubts.copies.get(&(gfid.0, piece)).copied();
     Ok(Inspected {
         sum: if verdict == Verdict::Provisional { Some(sum_of(&data)) } else { ledger.right_sum(gfid, piece)? },
         unchanged_since: ledger.epochs.doubts.filter(|_| is_unchanged),
         is_in_doubt: newest.is_some(),
+        is_copy: verdict == Verdict::Damaged && !data.is_empty() && copy_of == Some(sum_of(&data)),
         verdict,
         data,
     })
@@ -194,13 +200,14 @@ fn announce(ledger: &mut Ledger, gfid: &Gfid, piece: u64, received: &Received) -
     let (sums, is_in_doubt) = match received {
         Received::Unchanged => return Ok(()),
         Received::Provisional(data) => ([CHANGED, provisional(sum_of(data))], true),
-        Received::Damaged { sum, patch, is_in_doubt, .. } => {
+        Received::Damaged { sum, patch, is_in_doubt, copy_of, .. } => {
             match is_in_doubt {
                 // It does not count as found damage, because it may still be confirmed.
                 true => _ = ledger.header.state.marks.insert(gfid, only(piece)),
                 false => ledger.mark(gfid, only(piece)),
             }
             ledger.unconfirmed.remove(gfid, only(piece));
+            ledger.note_copy(gfid, piece, *copy_of);
             ledger.header.state.patches.replace(gfid, piece, patch.as_ref());
             // Without a mark, the copy would confirm its own source after a crash. The background work returns to a piece
             // in doubt, and marks it once there is room.

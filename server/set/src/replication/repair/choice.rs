@@ -11,7 +11,7 @@ use std::ops::Range;
 /// Adjacent pieces with their good data, which is shorter at the end of the file.
 pub(super) type Run = (Range<u64>, Vec<u8>);
 
-/// What a replica has of one piece. The last three occur from cluster version 9 on.
+/// What a replica has of one piece. The last four occur from cluster version 9 on.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Piece {
     /// Without `is_verified` it has no checksum yet.
@@ -24,8 +24,10 @@ pub(super) enum Piece {
     Unconfirmed(Bytes),
     /// See `Verdict::Provisional`.
     Provisional(Bytes),
-    /// It is damaged or was copied from an unconfirmed piece, and a crash has left its checksum in doubt.
+    /// It is marked, and a crash has left its checksum in doubt.
     Doubted(Option<Sum>),
+    /// The same for an intact copy of an unconfirmed piece. It cannot confirm that, but can take its place.
+    Copied(Bytes, Option<Sum>),
 }
 
 impl Piece {
@@ -122,15 +124,18 @@ fn confirmed<'a>(pieces: &[(BrickId, &'a Piece)]) -> Option<&'a Bytes> {
     let unproven = || all().filter_map(Piece::unproven);
     let has_witness = |data: &&Bytes| {
         unproven().filter(|other| trimmed(other) == trimmed(data)).count() > 1
-            || all().any(|other| *other == Piece::Doubted(Some(sum_of(data))))
+            || all()
+                .any(|other| matches!(other, Piece::Doubted(sum) | Piece::Copied(_, sum) if *sum == Some(sum_of(data))))
     };
     provisional.max().or_else(|| unproven().filter(has_witness).max())
 }
 
 /// An unconfirmed version, unless a replica that has no doubts knows better.
 fn last_resort<'a>(pieces: &[(BrickId, &'a Piece)]) -> Option<&'a Bytes> {
-    let are_in_doubt = pieces.iter().all(|(_, piece)| matches!(piece, Piece::Unconfirmed(_) | Piece::Doubted(_)));
-    pieces.iter().find_map(|(_, piece)| piece.unproven()).filter(|_| are_in_doubt)
+    let are_in_doubt =
+        pieces.iter().all(|(_, piece)| matches!(piece, Piece::Unconfirmed(_) | Piece::Doubted(_) | Piece::Copied(..)));
+    let copied = pieces.iter().find_map(|(_, it)| if let Piece::Copied(data, _) = *it { Some(data) } else { None });
+    pieces.iter().find_map(|(_, piece)| piece.unproven()).or(copied).filter(|_| are_in_doubt)
 }
 
 #[cfg(test)]
@@ -138,13 +143,14 @@ mod tests {
     use super::*;
 
     /// One character for each replica's piece: a capital is verified, `!` is damaged, `=` too but should be `A`, and `-` is
-    /// missing. A digit is unconfirmed, `+` is provisional, and `?` is a copy of something unconfirmed.
+    /// missing. A digit is unconfirmed, `+` is provisional, `?` is marked in doubt, and `~` is a copy of `1`.
     fn choice(pieces: &str, has_asked_all: bool) -> Choice {
         let piece = |letter: u8| match letter {
             b'!' => Piece::Damaged(None),
             b'=' => Piece::Damaged(Some(sum_of(b"A"))),
             b'-' => Piece::Missing,
             b'?' => Piece::Doubted(None),
+            b'~' => Piece::Copied(vec![b'1'].into(), None),
             b'+' => Piece::Provisional(vec![letter].into()),
             b'0'..=b'9' => Piece::Unconfirmed(vec![letter].into()),
             _ => Piece::Good { data: vec![letter].into(), is_verified: letter.is_ascii_uppercase() },
@@ -178,9 +184,9 @@ mod tests {
 
     #[test]
     fn a_piece_is_accepted_unverified_only_if_nobody_can_know_better() {
-        for pieces in ["1", "12", "?1"] {
+        for pieces in ["1", "12", "?1", "1~", "~~", "?~"] {
             assert_eq!((choice(pieces, true).unverified, choice(pieces, false).awaits_absent), (vec![0], true));
         }
-        assert!(["1=", "1!", "1-", "??"].iter().all(|pieces| choice(pieces, true).runs.is_empty()));
+        assert!(["1=", "1!", "1-", "??", "~!"].iter().all(|pieces| choice(pieces, true).runs.is_empty()));
     }
 }

@@ -90,11 +90,12 @@ pub(super) fn fetch(engine: &mut SetEngine, chunk: Chunk) -> (Vec<Piece>, Option
     (range_of(chunk).step_by(PIECE_BYTES as usize).map(read).collect(), mtime)
 }
 
-fn doubted_piece(Inspected { data, verdict, sum, .. }: Inspected, is_marked: bool) -> Piece {
+fn doubted_piece(Inspected { data, verdict, sum, is_copy, .. }: Inspected, is_marked: bool) -> Piece {
     match verdict {
         // The repair clears a mark that a crash has left on good data.
         Verdict::Good if is_marked => Piece::Provisional(data),
         Verdict::Good | Verdict::Unknown => Piece::Good { data, is_verified: verdict == Verdict::Good },
+        Verdict::Damaged if is_copy => Piece::Copied(data, sum),
         Verdict::Damaged => Piece::Doubted(sum),
         Verdict::Unconfirmed => Piece::Unconfirmed(data),
         Verdict::Provisional => Piece::Provisional(data),

@@ -39,17 +39,19 @@ pub(super) struct Details {
     end: u64,
     is_in_doubt: bool,
     is_unconfirmed: bool,
+    is_copy: bool,
     /// This leaves out the changes that the patch has.
     unchanged_since: Option<u64>,
 }
 
 fn describe(checksums: &Checksums, gfid: &Gfid, offset: u64, size: u64) -> Result<(Damage, Vec<u8>), Errno> {
-    let Inspected { data, verdict, is_in_doubt, sum, unchanged_since } = checksums.inspect(gfid, offset)?;
+    let Inspected { data, verdict, is_in_doubt, is_copy, sum, unchanged_since } = checksums.inspect(gfid, offset)?;
     let patch = checksums.patch(gfid, offset, &data);
     let details = Details {
         end: size.min(offset + PIECE_BYTES),
         is_in_doubt,
         is_unconfirmed: verdict == Verdict::Unconfirmed,
+        is_copy,
         unchanged_since: patch
             .as_ref()
             .filter(|it| it.has_changes() || sum.is_none())
@@ -184,7 +186,7 @@ fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Ins
     let (ours, is_in_doubt) = (padded(&own.data), details.is_in_doubt);
     #[cfg(any(test, feature = "simulated"))]
     if crate::sim::mistakes::Mistake::HealOverwritesGoodCopy.is_planted() {
-        return Received::Damaged { data: Some(theirs), sum, patch, is_in_doubt };
+        return Received::Damaged { data: Some(theirs), sum, patch, is_in_doubt, copy_of: None };
     }
     // Zeros may be the hole that the heal has made itself.
     let has_data = ours.iter().any(|byte| *byte != 0);
@@ -201,12 +203,13 @@ fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Ins
     }
     // The source may only have been healed from this very piece.
     let is_same_version = ours == theirs || (changes.is_none() && (is_current || (sum.is_some() && sum == own.sum)));
-    if own.verdict == Verdict::Unconfirmed && is_in_doubt && is_same_version {
+    if (own.verdict == Verdict::Unconfirmed || own.is_copy) && is_in_doubt && is_same_version {
         return Received::Unchanged;
     }
     // Even marked bytes may be verified ones that an earlier heal has kept.
     let patch = patch.map(|patch| patch.with_since(details.unchanged_since));
-    Received::Damaged { data: (!has_data).then_some(theirs), sum, patch, is_in_doubt }
+    let copy_of = (details.is_unconfirmed || details.is_copy).then(|| sum_of(&theirs));
+    Received::Damaged { data: (!has_data).then_some(theirs), sum, patch, is_in_doubt, copy_of }
 }
 
 /// The part of an extent that lies in a range.
