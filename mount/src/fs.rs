@@ -8,6 +8,7 @@ use crate::changes::{Operation, Origin};
 use crate::consistency::Consistency;
 use crate::host::Host;
 use crate::kernel::{ALL_PAGES, Kernel, NO_PAGES};
+use crate::lock_fence::LockFence;
 use crate::promise::{Pending, promise};
 use crate::state::{Answered, Effect, Flight, Notice, Order, Route, State, Submission, plain_open};
 use crate::tables::cached::Stale;
@@ -30,6 +31,7 @@ thread_local! {
 pub struct Fs {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) host: Arc<dyn Host>,
+    pub(crate) lock_fence: LockFence,
     state: Mutex<State>,
 }
 
@@ -37,7 +39,7 @@ impl Fs {
     /// A mount of the directory `root`.
     pub fn new(backend: Arc<dyn Backend>, host: Arc<dyn Host>, root: ObjectRef, consistency: Consistency) -> Arc<Fs> {
         let state = Mutex::new(State::new(backend.clone(), host.clone(), root, consistency));
-        Arc::new(Fs { backend, host, state })
+        Arc::new(Fs { backend, host, lock_fence: LockFence::default(), state })
     }
 
     /// The same on a connected volume, from which it takes ticks, cache leases and lost locks.
@@ -124,11 +126,20 @@ impl Fs {
         let Submission { route, caller, fop, flight, .. } = submission;
         let (fs, origin) = (self.clone(), flight.origin);
         let done: Done = Box::new(move |reply| fs.finish(flight, reply));
-        match route {
+        let submit = |done| match route {
             Route::To(None) => self.sender().submit(caller, fop, done),
             Route::To(Some(set)) => self.sender().submit_to(set, caller, fop, done),
             Route::Queued(set, queued) => self.sender().submit_queued((set, queued), caller, fop, done),
             Route::Prefetch(set) => self.sender().prefetch(set, caller, fop, done),
+        };
+        if let Origin::Write { handle, .. } | Origin::Direct(Some(handle)) = origin {
+            let check = || self.state.lock().unwrap_or_else(PoisonError::into_inner).changes.check_descriptor(handle);
+            self.lock_fence.pass(|needs_check| match needs_check.then(check) {
+                Some(Err(errno)) => done(FopReply::failed(0, errno)),
+                _ => submit(done),
+            });
+        } else {
+            submit(done);
         }
         match origin {
             Origin::Write { .. } | Origin::Attributes { .. } => self.locked(|state| state.changes.submitted(origin)).1,

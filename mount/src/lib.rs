@@ -18,6 +18,7 @@ mod fs;
 mod host;
 mod kernel;
 mod ledger;
+mod lock_fence;
 mod ops;
 mod prefetch;
 mod promise;

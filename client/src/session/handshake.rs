@@ -147,20 +147,16 @@ impl Session {
 
     /// Where this client was away for longer than its lease, `here` or at a former primary: what it would still do under its
     /// locks must not happen (PROTOCOL 16).
-    fn lose_locks(&self, here: bool) {
-        let (lost, given_up) = {
+    pub(super) fn lose_locks(&self, here: bool) {
+        let lost = {
             let mut state = self.lock();
             let mut lost = if here { state.locks.lose_all() } else { Vec::new() };
             lost.append(&mut state.expired);
-            if lost.is_empty() {
-                return;
-            }
-            let given_up = state.pending.take_io_on(&lost);
-            for call in given_up.iter().filter_map(|pending| pending.lock.as_ref()) {
-                state.locks.answered(call, &FopReply::failed(0, Errno::EIO));
-            }
-            (lost, given_up)
+            lost
         };
+        if lost.is_empty() {
+            return;
+        }
         let files: Vec<String> = lost.iter().take(8).map(|object| object.gfid.to_string()).collect();
         let volume = &self.options.volume;
         tracing::error!(%volume, count = lost.len(), ?files, "this client's lease has expired, or its reclaim was refused: its locks are lost");
@@ -168,6 +164,13 @@ impl Session {
             on_locks_lost(&lost);
         }
         lost.iter().for_each(|file| self.view.records.remove(Table::LostLocks.key(file.gfid, 0)));
+        // Until the callback has returned, programs can still submit I/O under those locks.
+        let mut state = self.lock();
+        let given_up = state.pending.take_io_on(&lost);
+        for call in given_up.iter().filter_map(|pending| pending.lock.as_ref()) {
+            state.locks.answered(call, &FopReply::failed(0, Errno::EIO));
+        }
+        drop(state);
         answer_all(given_up, Errno::EIO);
     }
 

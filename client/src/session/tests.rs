@@ -434,3 +434,17 @@ fn a_handshake_names_the_last_epoch_whose_primary_accepted_the_locks() {
     rig.sessions[0].note_reclaimed();
     assert_eq!(rig.greet(0).reclaimed_in, [rig.map.sets[0].epoch]);
 }
+
+#[test]
+fn io_that_arrives_while_a_loss_of_locks_is_reported_fails() {
+    let rig = Rig::new(&[&[1, 2]]);
+    let (session, (sender, replies)) = (Arc::downgrade(&rig.sessions[0]), mpsc::channel());
+    rig.sessions[0].set_on_locks_lost(Arc::new(move |_| {
+        let (sender, fop) = (sender.clone(), Fop::Fallocate { object: FILE, mode: 0, offset: 0, length: 1 });
+        let done = Box::new(move |reply| drop(sender.send(reply)));
+        assert!(session.upgrade().unwrap().submit_to(SetId(0), Caller::default(), fop, done).is_none());
+    }));
+    rig.sessions[0].lock().expired.push(FILE);
+    rig.sessions[0].lose_locks(false);
+    assert_eq!(replies.try_recv().unwrap().result.err(), Some(Errno::EIO));
+}

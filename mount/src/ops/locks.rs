@@ -205,5 +205,6 @@ impl Fs {
                 state.invalidate(ino);
             }
         });
+        self.lock_fence.raise();
     }
 }

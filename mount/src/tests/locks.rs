@@ -1,6 +1,8 @@
 //! Locks: what is asked of the brick and when, and when the kernel is told.
 
 use super::*;
+use crate::changes::Origin;
+use crate::state::Effect;
 use crate::{ALL_PAGES, Locking, NO_PAGES};
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 
@@ -262,4 +264,18 @@ fn the_thread_that_drops_pages_drives_only_for_its_own_requests() {
         assert_eq!(rig.waiting(), ["SyncFs"]);
         assert_eq!(rig.brick.drives.load(Ordering::Relaxed), u64::from(is_own));
     }
+}
+
+#[test]
+fn a_change_that_was_checked_just_before_its_locks_were_lost_is_not_sent() {
+    let rig = Rig::new();
+    let ((ino, handle), object) = (rig.open_file(7), ObjectRef { gfid: Gfid([7; 16]), home: SetId(0) });
+    rig.locked(ino, handle, OWNER);
+    let fop = Fop::Fallocate { object, mode: 0, offset: 0, length: 1 };
+    let (_reply, (_, mut effects)) =
+        rig.fs.with(|state| (state.call_from(Origin::Direct(Some(handle)), None, ME, fop), state.take_effects()));
+    let Some(Effect::Submit(submission)) = effects.pop() else { panic!("nothing is to be sent") };
+    rig.fs.lose_locks(&[object]);
+    rig.fs.submit(*submission);
+    assert!(rig.waiting().is_empty(), "{:?}", rig.waiting());
 }
