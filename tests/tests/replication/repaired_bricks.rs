@@ -269,3 +269,19 @@ fn an_image_that_was_given_up_counts_again_when_its_source_is_lost() {
         run_in(first, "test -f .brickfs/snapshots/[0-9]*/.brickfs/stub")
     });
 }
+
+#[test]
+fn a_lost_file_that_a_user_deletes_during_the_repair_is_no_damage() {
+    case(&DISKS, |case| {
+        let (mut copies, disk) = start(case, 3)?;
+        copies.nodes.stop(1)?;
+        disk.mount_again()?;
+        run_in(&copies.members(0)[0].1, "rm $(find . -samefile deleted)")?;
+        let mount = copies.mount(3, "m")?;
+        run_in(mount.path(), "rm deleted").and(mount.unmount())?;
+        copies.nodes.start(1)?;
+        copies.wait_whole(3)?;
+        wait_for_checks(&copies)?;
+        copies.wait_whole(3)
+    });
+}

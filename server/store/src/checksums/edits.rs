@@ -165,6 +165,12 @@ impl Checksums {
         deleted
     }
 
+    /// Forgets a deleted file that this brick had lost before. Its row would otherwise be reported as a loss.
+    pub(crate) fn forget_lost(&self, gfid: &Gfid) -> Result<(), Errno> {
+        let has_row = self.run(|ledger| Ok(ledger.rows.get(gfid)?.is_some())) == Ok(Some(true));
+        if has_row { self.delete(gfid, || Ok(())) } else { Ok(()) }
+    }
+
     /// Runs `link`, which gives an existing file its handle back.
     pub(crate) fn relink<T>(&self, gfid: &Gfid, link: impl FnOnce() -> T) -> T {
         let mut slot = self.lock();

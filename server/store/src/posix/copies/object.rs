@@ -340,6 +340,7 @@ fn drop_object(store: &mut PosixStore, gfid: &Gfid, keeps_claims: bool) -> Resul
         return Err(Errno::EPROTO);
     }
     let Some(is_orphan) = file_is_orphan(store, gfid)? else {
+        store.checksums.forget_lost(gfid)?;
         place::replace_lost_records(store, gfid)?;
         return place::drop_dir(store, gfid, keeps_claims);
     };
