@@ -237,4 +237,6 @@ pub(super) fn is_foreign(store: &mut PosixStore, parent: &Gfid, name: &[u8]) -> 
     matches!(store.read_meta_at(&proc_path(&dir, name)), Err(ReadError::Damaged(_)))
         && (stat.st_nlink == 1 || FileType::from_raw_mode(stat.st_mode).is_dir())
         && !rebuild::is_stub(&dir, name)
+        // A restore brings along the stubs of its image (`images::stubs`).
+        && (stat.st_mode, stat.st_size) != (libc::S_IFREG, 0)
 }
