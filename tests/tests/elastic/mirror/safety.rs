@@ -159,7 +159,9 @@ fn a_full_target_gets_room_from_a_lower_keep_and_never_builds_on_an_older_snapsh
         ensure!(sites.far.snapshots()?.len() == 1, "a full target keeps its snapshots");
         fs::remove_file(filler)?;
         sites.far.wait_healthy()?;
-        sites.cycle("run")?;
+        // A brick measures its free space once a second.
+        let has_room = |run: &anyhow::Result<Value>| !format!("{run:?}").contains("No space left");
+        eventually_ok("there is room", WITHIN, || Some(sites.cycle("run")).filter(has_room).context("it is full"))??;
         source.unmount()?;
 
         // Without --copy, an ext4 target takes the files but no snapshot.
