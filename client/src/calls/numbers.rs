@@ -2,9 +2,9 @@
 //! be asked for again at another one, under its number (R6; PROTOCOL 13).
 //!
 //! A node drops the results below the lowest number without an answer that it was told, and refuses changes below it.
-//! What it is told must therefore not pass a call that it may be asked for later: of a set that it has a member of,
-//! whichever node that call waits for now. Each session says here what its own lowest one is, and tells its node the
-//! lowest of its own and of those beside it, the sessions with nodes that have members of the same sets. Where sets have
+//! What it is told must therefore not pass a call that it may be asked for later, whichever node that call waits for now.
+//! Each session says here what its own lowest one is, and tells its node the lowest of its own and of those beside it.
+//! With replicas these are all other sessions, because `replace-brick` can take a set to any node. Where sets have
 //! one member no session has any beside it: what waits for one node does not keep others from dropping results.
 //!
 //! Whoever takes a number has said so before (`Row::next`), so that a later number is never told together with a lowest
@@ -56,10 +56,11 @@ impl Row {
     /// Of the session of that place, below `LINKS_MAX`.
     pub fn new(numbers: Arc<Numbers>, place: usize) -> Row {
         assert!(place < LINKS_MAX, "too many sessions to track request numbers");
-        Row { numbers, place, beside: Vec::new() }
+        // A new session's thread may send its handshake before the router has called `set_beside`.
+        Row { numbers, place, beside: (0..place).collect() }
     }
 
-    /// The sessions with nodes that have members of the same sets as this one's.
+    /// The sessions whose calls may move to this one.
     pub fn set_beside(&mut self, beside: Vec<usize>) {
         self.beside = beside;
     }
@@ -120,6 +121,7 @@ mod tests {
         let mut rows: Vec<Row> = (0..3).map(|place| Row::new(numbers.clone(), place)).collect();
         rows[0].set_beside(vec![1]);
         rows[1].set_beside(vec![0]);
+        rows[2].set_beside(Vec::new());
         assert_eq!(rows[0].next(None), (1, 1));
         rows[0].waits_for(Some(1));
         assert_eq!(rows[1].next(None), (2, 1), "the first one may be asked for there");
@@ -133,6 +135,13 @@ mod tests {
         assert_eq!((rows[0].lowest_unanswered(Some(4)), rows[1].lowest_unanswered(None)), (4, 4));
         rows[0].waits_for(None);
         assert_eq!((rows[0].lowest_unanswered(None), rows[2].lowest_unanswered(Some(3))), (5, 3));
+    }
+
+    #[test] // PROTOCOL 13
+    fn a_new_session_does_not_pass_a_waiting_call() {
+        let numbers = Arc::new(Numbers::default());
+        assert_eq!(Row::new(numbers.clone(), 0).next(None), (1, 1));
+        assert_eq!(Row::new(numbers, 1).lowest_unanswered(None), 1);
     }
 
     #[test] // PROTOCOL 13

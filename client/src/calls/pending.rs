@@ -101,7 +101,7 @@ impl PendingTable {
         PendingTable { row, ..PendingTable::default() }
     }
 
-    /// The sessions with nodes that have members of the same sets as this one's, see `numbers`.
+    /// The sessions whose calls may move to this one, see `numbers`.
     pub fn set_beside(&mut self, beside: Vec<usize>) {
         self.row.set_beside(beside);
     }

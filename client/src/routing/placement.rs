@@ -64,17 +64,12 @@ pub(crate) fn choose_leads(map: &VolumeMap, nodes: &[Option<NodeId>], before: &[
     map.sets.iter().enumerate().map(lead).collect()
 }
 
-/// For each session the others with nodes that have members of the same sets.
+/// For each session, the others whose calls may move to it. With replicas that is all of them: while a call waits,
+/// `replace-brick` can take its set to any node.
 pub(crate) fn choose_beside(map: &VolumeMap, nodes: &[Option<NodeId>]) -> Vec<Vec<usize>> {
-    let is_member = |set: &SetMap, node: &Option<NodeId>| set.bricks().any(|member| Some(member.node) == *node);
-    let is_beside = |one: &Option<NodeId>, other: &Option<NodeId>| {
-        map.sets.iter().any(|set| is_member(set, one) && is_member(set, other))
-    };
-    let beside = |(place, node): (usize, &Option<NodeId>)| {
-        let others = nodes.iter().enumerate().filter(|(other, _)| *other != place);
-        others.filter(|(_, other)| is_beside(node, other)).map(|(other, _)| other).collect()
-    };
-    nodes.iter().enumerate().map(beside).collect()
+    let has_replicas = map.sets.iter().any(|set| set.bricks().count() > 1);
+    let beside = |place: usize| (0..nodes.len()).filter(|other| has_replicas && *other != place).collect();
+    (0..nodes.len()).map(beside).collect()
 }
 
 /// The set that an operation belongs to: the dentry set of a name, else the home of the object.
@@ -187,10 +182,10 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn sessions_are_beside_each_other_where_their_nodes_share_a_set() {
+    fn all_sessions_of_a_replicated_volume_are_beside_each_other() {
         let nodes = [Some(node(1)), Some(node(2)), Some(node(3)), None];
         let beside = |sets: &[&[u8]]| choose_beside(&map_of(sets), &nodes);
-        assert_eq!(beside(&[&[1, 2], &[2, 3]]), [vec![1], vec![0, 2], vec![1], vec![]]);
+        assert_eq!(beside(&[&[1, 2], &[2, 3]]), [vec![1, 2, 3], vec![0, 2, 3], vec![0, 1, 3], vec![0, 1, 2]]);
         assert!(beside(&[&[1], &[2], &[3]]).iter().all(Vec::is_empty), "one member each");
         assert!(choose_leads(&map_of(&[&[1], &[2]]), &nodes, &[]).iter().all(|lead| lead.is_alone));
     }
