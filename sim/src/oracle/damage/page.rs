@@ -191,10 +191,16 @@ impl Page {
         self.copies.iter().filter(|it| self.is_good(it)).map(|it| it.replica)
     }
 
+    /// Whether a copy lacks a write that can only arrive damaged: after a crash, it is resent from another replica's file.
+    fn awaits_lost_write(&self, copy: &PageCopy) -> bool {
+        self.crashes.iter().any(|(_, begun)| *begun > copy.stamp.head)
+            && !self.copies.iter().any(|it| it.replica.is_in_sync && it.is_intact() && self.is_newest(it))
+    }
+
     /// The replicas from which the primary can repair the page.
     fn sources(&self) -> impl Iterator<Item = Replica> {
         let is_source = |it: &&PageCopy| it.replica.is_present && self.is_good(it) && !self.is_in_doubt(it);
-        self.copies.iter().filter(is_source).map(|it| it.replica)
+        self.copies.iter().filter(is_source).filter(|it| !self.awaits_lost_write(it)).map(|it| it.replica)
     }
 
     /// Whether a read has to succeed now.
