@@ -51,7 +51,7 @@ fn the_stored_forms_stay_as_released() {
     assert_eq!(body(&brick, "parts/01c1c.rows", "parts/01c1c.rows").unwrap()[0], 2);
     brick.checksums().allow_doubts();
     brick.sync();
-    assert!(header(&mut brick, "header/extended").ends_with(&[&extension[..], &[1, 0, 1, 0, 0, 0], &[0]].concat()));
+    assert!(header(&mut brick, "header/extended").ends_with(&[&extension[..], &[1, 0, 1, 0, 0, 0, 0], &[0]].concat()));
     let record = [&FILE.0[..], &[2, 3, 0x80, 0x80, 0x19], &[0, 10, 1], &crate::checksums::sum_of(b"x")].concat();
     assert_eq!(body(&brick, "recent-1", "recent-"), Some(record));
 }
