@@ -44,6 +44,7 @@ pub trait WritableStore: BrickStore {
     /// Makes a key equal to the state that another replica has read. Idempotent.
     fn take_over(&mut self, key: &Key, content: &[u8]) -> Result<(), Errno>;
     /// Moves a file out of the volume and into `.brickfs/aside`. Beyond the limits it deletes the file, and records that.
+    /// A file without a handle is moved when a heal finds one of its names.
     fn set_aside(&mut self, gfid: &Gfid, doubt: Doubt, room: Room) -> Result<(), Errno>;
     /// Removes names before others are put in their place. The objects stay.
     fn take_out(&mut self, keys: &[Key]) -> Result<(), Errno>;

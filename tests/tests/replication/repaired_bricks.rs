@@ -276,9 +276,9 @@ fn a_lost_file_that_a_user_deletes_during_the_repair_is_no_damage() {
         let (mut copies, disk) = start(case, 3)?;
         copies.nodes.stop(1)?;
         disk.mount_again()?;
-        run_in(&copies.members(0)[0].1, "rm $(find . -samefile deleted)")?;
+        run_in(&copies.members(0)[0].1, "rm $(find . -samefile nameless) $(find .brickfs -samefile handleless)")?;
         let mount = copies.mount(3, "m")?;
-        run_in(mount.path(), "rm deleted").and(mount.unmount())?;
+        run_in(mount.path(), "rm nameless handleless").and(mount.unmount())?;
         copies.nodes.start(1)?;
         copies.wait_whole(3)?;
         wait_for_checks(&copies)?;

@@ -40,6 +40,12 @@ pub(super) fn explain(engine: &SetEngine, to: BrickId, key: &Key, state: Bytes) 
 /// On the replica: sets a file aside unless it was deleted. For such a directory it returns the objects in it. They lose
 /// their names, and no index would make them dirty.
 pub(super) fn before_removal(engine: &mut SetEngine, key: &Key, absence: Option<Absence>) -> Result<Vec<Key>, Errno> {
+    if let (Key::Object { gfid } | Key::Touch { gfid }, Some(_)) = (key, absence)
+        && engine.store.lacks_object(gfid)
+    {
+        let room = room(engine)?;
+        engine.store.set_aside(gfid, Doubt::Unconfirmed, room)?;
+    }
     let unproven = absence.filter(|absence| *absence != Absence::Deleted);
     let (Key::Object { gfid } | Key::Touch { gfid }, Some(absence), Some(replica)) = (key, unproven, engine.replica())
     else {

@@ -347,7 +347,7 @@ impl PosixStore {
                 register::forget(self, &Key::Object { gfid: *gfid });
                 self.files.pop(gfid);
                 self.metas.pop(gfid);
-                unless(self.checksums.delete(gfid, || unlink_last(&self.handles, &path)), Sys::NOENT)
+                self.checksums.delete(gfid, || unless(unlink_last(&self.handles, &path), Sys::NOENT))
             }
         }
     }

@@ -180,6 +180,8 @@ pub struct PosixStore {
     orphaned: BTreeSet<Gfid>,
     /// Those of them that are striped files, as far as that has been noticed.
     striped_orphans: BTreeSet<Gfid>,
+    /// Objects that a heal would have set aside if they had had a handle. A repair may have left them their names.
+    removed_without_handle: LruCache<Gfid, (brickfs_replication::absence::Doubt, crate::aside::Room)>,
     /// Striped files that have an intent, as far as that has been noticed.
     resizing: BTreeSet<Gfid>,
     inode_index: inode_numbers::InodeIndex,
@@ -294,6 +296,7 @@ impl PosixStore {
             orphaned: BTreeSet::new(),
             is_striped: has_stripes(path),
             striped_orphans: BTreeSet::new(),
+            removed_without_handle: LruCache::sparse(META_CACHE),
             resizing: BTreeSet::new(),
             inode_index: Default::default(),
             made_buckets: HashSet::new(),

@@ -31,7 +31,10 @@ pub fn worth_keeping(store: &mut PosixStore, gfid: &Gfid) -> Option<LocalFile> {
 
 /// See `WritableStore::set_aside`.
 pub fn keep(store: &mut PosixStore, gfid: &Gfid, doubt: Doubt, room: Room) -> Result<(), Errno> {
-    let Some(is_orphan) = object::file_is_orphan(store, gfid)? else { return Ok(()) };
+    let Some(is_orphan) = object::file_is_orphan(store, gfid)? else {
+        store.removed_without_handle.put(*gfid, (doubt, room));
+        return Ok(());
+    };
     let aside = store.aside.clone();
     object::drop_file(store, gfid, is_orphan, |dir, handle| {
         if aside.take((dir, handle), gfid, doubt, room)? { Ok(()) } else { unlink_last(dir, handle) }

@@ -208,6 +208,7 @@ pub(super) fn take_object(store: &mut PosixStore, gfid: &Gfid, content: &ObjectC
 }
 
 fn put_object(store: &mut PosixStore, gfid: &Gfid, state: &ObjectState) -> Result<(), Errno> {
+    store.removed_without_handle.pop(gfid);
     let meta = Meta::decode(&state.record).map_err(|_| Errno::EPROTO)?;
     for name in &state.parked {
         Name::new(name.clone())?;

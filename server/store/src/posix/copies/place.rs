@@ -285,6 +285,9 @@ pub(super) fn take_out_physical(store: &mut PosixStore, dir: &File, name: &[u8])
         store.make_bucket(&meta.gfid)?;
         let link = || fs::linkat(dir, name, &store.handles, handle_path(&meta.gfid));
         store.checksums.relink(&meta.gfid, link).map_err(errno)?;
+        if let Some((doubt, room)) = store.removed_without_handle.pop(&meta.gfid) {
+            keeping::keep(store, &meta.gfid, doubt, room)?;
+        }
     }
     store.seen.clear();
     keeping::note_name(store, &meta.gfid, dir, name);
