@@ -138,6 +138,27 @@ fn a_heal_keeps_the_good_copy_although_a_power_loss_has_dropped_the_checksums_of
 }
 
 #[test]
+fn a_heal_keeps_a_copy_without_checksums_that_got_the_write_into_a_bad_sector() {
+    // No upkeep runs, so node 1 never hashes the file.
+    play(volume(1, 2), |stage| {
+        stage.checksums_on(0, 0).turn_on().unwrap();
+        let file = make_file(stage);
+        let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+        corrupt(stage, 0, file, 5, BadSector);
+        stage.run(write(file, 0, b"new"));
+        stage.until_caught(repairs);
+        stage.kill(1);
+        // Node 1 misses this write, so its heal includes the piece.
+        stage.run(write(file, 0, b"new"));
+        stage.discard(repairs);
+        stage.boot(1);
+        stage.until(|| stage.in_sync(0).len() == 2);
+        stage.settle();
+        assert!(stage.read(file) == [&b"new"[..], &GOOD[3..]].concat());
+    });
+}
+
+#[test]
 fn a_primary_whose_disk_cannot_be_repaired_lets_a_backup_serve() {
     for failure in [Failure::Changes, Failure::Reads] {
         play_unchecked(checksummed(2), |stage| {

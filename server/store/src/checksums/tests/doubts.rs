@@ -152,6 +152,25 @@ fn a_replica_that_got_the_write_into_a_bad_block_keeps_its_copy() {
 }
 
 #[test]
+fn a_copy_without_a_checksum_is_kept_only_if_it_is_current_and_the_patch_cannot_check_it() {
+    for (epoch, has_write, expected) in
+        [(1, true, Ok(vec![1, 2, 1])), (0, true, Err(DAMAGED)), (1, false, Err(DAMAGED))]
+    {
+        let (mut source, mut other) = (replica(0), Brick::with_file(1).in_epoch(epoch));
+        other.checksums().turn_off();
+        source.disks.lock().corrupt(SET, FILE, 4096, BadSector);
+        source.write(FILE, 5000, &[2]).unwrap();
+        if has_write {
+            other.write(FILE, 5000, &[2]).unwrap();
+        } else {
+            other.rot(6000);
+        }
+        other.heal_from(&mut source).unwrap();
+        assert_eq!(other.read(FILE, 4999, 3), expected, "epoch {epoch}, {has_write}");
+    }
+}
+
+#[test]
 fn a_change_that_the_outage_has_undone_does_not_carry_rot_to_a_good_copy() {
     let [mut source, mut good] = [0, 1].map(replica);
     source.rot(5000);

@@ -197,7 +197,12 @@ fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Ins
         None => patch.as_ref().and_then(|patch| patch.apply(&ours)),
     };
     let trusted = || changes.map_or_else(|| Some(ours.clone()), |patch| patch.apply_unchecked(&ours));
-    let is_trusted = is_verified && (agrees || (is_current && (is_in_doubt || sum.is_none())));
+    // A patch cannot undo a write into a bad block, so it cannot prove a copy that has this write. If that copy has no
+    // checksum yet, it counts as it would once the background work has hashed it.
+    let has_changes = changes.is_some_and(|patch| patch.apply_unchecked(&ours).is_some_and(|it| it == ours));
+    let is_unprovable = has_data && own.verdict == Verdict::Unknown && has_changes && sum.is_none();
+    let is_trusted =
+        (is_verified && (agrees || (is_current && (is_in_doubt || sum.is_none())))) || (is_unprovable && is_current);
     if let Some(right) = proven.or_else(|| is_trusted.then(trusted)?) {
         return Received::Provisional(right);
     }
