@@ -124,13 +124,12 @@ fn a_removal_is_refused_if_the_data_would_not_fit_and_fails_if_the_room_goes_awa
 #[test]
 fn a_write_that_only_close_can_report_is_logged() {
     case(MOUNT, |case| {
-        let pool = Pool::on_small_disks(case, 1, &[100])?;
+        let pool = Pool::start(case, 1, 1, 1)?;
         let mount = pool.mount("m")?;
         let path = mount.path().join("file");
         let file = fs::File::create(&path).at(&path)?;
-        pool.fill_disk(0, 0)?;
-        // The write is buffered, and dropping the file ignores the result of close, as a shell does.
-        file.write_all_at(&[1; 64 << 10], 0).at(&path)?;
+        // The write is buffered and fails with EFBIG. Dropping the file ignores the result of close, as a shell does.
+        file.write_all_at(b"x", 1 << 50).at(&path)?;
         drop(file);
         ensure!(mount.log().contains("written data is lost"), "{}", mount.log());
         mount.unmount()
