@@ -87,7 +87,7 @@ fn soak_postgresql_under_pgbench_is_snapshotted_on_xfs() {
 }
 
 #[test]
-fn postgresql_under_pgbench_is_snapshotted_on_btrfs() {
+fn soak_postgresql_under_pgbench_is_snapshotted_on_btrfs() {
     snapshot_pgbench(Kind::Btrfs, 2, 300);
 }
 

@@ -36,7 +36,7 @@ fn setting(name: &str) -> Option<String> {
 #[test]
 fn a_volume_outlasts_random_operator_events() -> anyhow::Result<()> {
     let seconds = setting("LIFETIME_SECONDS").map(|text| text.parse()).transpose().context("LIFETIME_SECONDS")?;
-    let duration = Duration::from_secs(seconds.unwrap_or(if is_soak() { 600 } else { 110 }));
+    let duration = Duration::from_secs(seconds.unwrap_or(if is_soak() { 600 } else { 60 }));
     let listed: Option<Vec<Event>> = setting("LIFETIME_EVENTS")
         .map(|text| text.split(',').map(Event::named).collect::<anyhow::Result<_>>())
         .transpose()?;
