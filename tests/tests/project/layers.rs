@@ -10,7 +10,8 @@ const LAYERS: [&str; 3] = ["activity", "host", "session"];
 /// The modules of `client` and of `mount`, in the same order.
 const CLIENT_LAYERS: &str = "clock task mistakes signals types records write_behind away probe options calls routing \
     session connection grpc reconnect event_loop router permits stripes volume inode_search";
-const MOUNT_LAYERS: &str = "cache consistency ledger lock_fence promise prefetch tables kernel host backend changes state fs ops";
+const MOUNT_LAYERS: &str =
+    "cache consistency ledger lock_fence promise prefetch tables kernel host backend changes state fs ops";
 /// What the mount's library leaves to its `Host`, so that the simulator can run it.
 const OUTSIDE_WORLD: [&str; 8] =
     ["Instant::now", ".elapsed()", "SystemTime", "std::thread", "std::fs", "std::env", "rustix", "fuser"];

@@ -279,6 +279,10 @@ fn a_lost_file_that_a_user_deletes_during_the_repair_is_no_damage() {
         run_in(&copies.members(0)[0].1, "rm $(find . -samefile nameless) $(find .brickfs -samefile handleless)")?;
         let mount = copies.mount(3, "m")?;
         run_in(mount.path(), "rm nameless handleless").and(mount.unmount())?;
+        // After a failover, deleted files stay as orphans for as long as earlier clients may return.
+        eventually_ok("the files are freed", WITHIN, || {
+            run_in(&copies.members(0)[1].1, r#"left=$(ls .brickfs/orphans); [ -z "$left" ]"#)
+        })?;
         copies.nodes.start(1)?;
         copies.wait_whole(3)?;
         wait_for_checks(&copies)?;
