@@ -76,6 +76,8 @@ kill -KILL "${servers[1]}"
 eventually must_fail stat "${points[@]}"
 test "$(grep -c '^unreachable ' /proc/mounts)" = 20
 grep -q 'cannot look up' /tmp/spread.log
+# xfs_io looks up every mount point when it starts, and would wait for each of these.
+busybox umount -l /mnt/spread
 
 step "kill a serving process that waits for its own read of a locked file"
 dd if=/dev/zero of=/mnt/single/file bs=1M count=2 conv=fsync status=none
