@@ -28,6 +28,9 @@ pub fn describe_volume(info: &VolumeInfo) -> String {
     if let Some(bytes) = info.block_bytes {
         let _ = writeln!(text, "Block Size: {}", size(bytes));
     }
+    for mirror in &info.mirrors {
+        let _ = writeln!(text, "Mirror: {}", mirror.describe());
+    }
     let _ = writeln!(text, "Bricks:");
     for (i, brick) in info.bricks.iter().enumerate() {
         let group = if stripe > 1 { format!("group {}, ", u64::from(brick.set.0) / stripe) } else { String::new() };
@@ -214,6 +217,7 @@ mod tests {
             generation: 1,
             bricks: Vec::new(),
             options: std::collections::BTreeMap::new(),
+            mirrors: Vec::new(),
             notes: Vec::new(),
         };
         assert!(describe_volume(&info).contains("Number of Bricks: 0 x 2 = 0\n"));

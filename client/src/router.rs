@@ -20,6 +20,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::writeback::Queued;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
@@ -114,8 +115,9 @@ impl Link {
 
 impl Router {
     /// Greets the node that is given, which has to answer, and begins the sessions with the others.
-    pub fn connect(options: ConnectOptions) -> Result<Arc<Router>, ConnectError> {
+    pub fn connect(options: ConnectOptions, extra_features: u64) -> Result<Arc<Router>, ConnectError> {
         let client = Client { id: ClientId(rand::random()), view: Arc::default(), numbers: Arc::default() };
+        client.view.extra_features.store(extra_features, Ordering::Relaxed);
         let mut first = Link::connect(Session::new(options.clone(), &client, 0))?;
         if let Target::Away(away) = &options.target {
             client.view.set_credentials(away.credentials().clone());

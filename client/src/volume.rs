@@ -48,7 +48,13 @@ pub struct Volume {
 impl Volume {
     /// Connects and greets; fails at once when no server answers or it refuses.
     pub fn connect(options: ConnectOptions) -> Result<Volume, ConnectError> {
-        Router::connect(options).map(Volume::over)
+        Router::connect(options, 0).map(Volume::over)
+    }
+
+    /// Connects as a mirror, which may change the volume only while that is a mirror's target.
+    #[doc(hidden)]
+    pub fn connect_as_mirror(options: ConnectOptions) -> Result<Volume, ConnectError> {
+        Router::connect(options, brickfs_common::mirror::FEATURE_MIRROR).map(Volume::over)
     }
 
     /// Connects through a program that runs the sessions itself. `drive` and `poll` are then unnecessary, and `call` and

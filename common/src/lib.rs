@@ -21,6 +21,7 @@ pub mod leases;
 pub mod lock_proofs;
 pub mod locks;
 pub mod membership;
+pub mod mirror;
 pub mod name;
 pub mod open_files;
 pub mod path_window;

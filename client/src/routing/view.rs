@@ -34,6 +34,8 @@ pub(crate) struct VolumeView {
     losses_count: AtomicU64,
     /// Whether a server has offered `FEATURE_FILE_HANDLES`.
     pub has_file_handles: AtomicBool,
+    /// Feature bits that every handshake has beyond the usual ones.
+    pub extra_features: AtomicU64,
     /// Whether the client has locks.
     pub lock_use: LockUse,
     /// How far its files can grow.

@@ -82,7 +82,8 @@ impl Session {
                 | unproven
                 | local_opens
                 | stand_in
-                | no_locks,
+                | no_locks
+                | self.view.extra_features.load(Ordering::Relaxed),
             cluster: map.as_ref().map(|map| map.cluster),
             volume: self.options.volume.clone(),
             volume_id: map.as_ref().map(|map| map.id),

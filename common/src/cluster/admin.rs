@@ -205,6 +205,16 @@ pub enum AdminCall {
         volume: String,
         order: SnapshotOrder,
     },
+    /// The mirrors of a volume.
+    MirrorInfo {
+        volume: String,
+        asks_bricks: bool,
+    },
+    /// A change of them.
+    Mirror {
+        volume: String,
+        action: crate::cluster::command::mirror::MirrorAction,
+    },
     /// Whether a node can be stopped safely now.
     PeerCanStop {
         /// Its name; by default the node that is asked.
@@ -318,6 +328,8 @@ impl AdminCall {
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => true,
             AdminCall::Snapshot { order, .. } => !matches!(order, SnapshotOrder::List {}),
+            AdminCall::Mirror { .. } => true,
+            AdminCall::MirrorInfo { .. } => false,
             AdminCall::VolumeQuota { order, .. } => !matches!(order, QuotaOrder::List { .. }),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => false,
             AdminCall::VolumeJobs { .. } => false,
@@ -364,6 +376,8 @@ pub enum AdminResult {
     Quotas(QuotaReport),
     /// To `Snapshot`.
     Snapshots(Box<SnapshotReport>),
+    /// To `MirrorInfo`.
+    Mirrors(Box<crate::mirror::report::MirrorReport>),
     /// To `VolumeLocate`.
     Location(crate::stripes::Location),
     /// To `VolumeActivity` and `VolumeEvict`.

@@ -7,6 +7,7 @@ use crate::cluster::set_report::SetReport;
 use crate::cluster::state::VolumeState;
 use crate::health::Problem;
 use crate::ids::{BrickId, SetId, VolumeId};
+use crate::mirror::report::MirrorRow;
 use crate::snapshot::report::DrainedSet;
 use crate::snapshot::space::HeldSpace;
 use crate::volume_spec;
@@ -39,6 +40,9 @@ pub struct VolumeInfo {
     pub bricks: Vec<BrickInfo>,
     /// The options that were set.
     pub options: BTreeMap<String, String>,
+    /// Its mirrors. Since admin version 5.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mirrors: Vec<MirrorRow>,
     /// What its maker should know, in the answer to a create.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
@@ -168,6 +172,7 @@ impl From<&VolumeState> for VolumeInfo {
             generation: volume.map.layout.generation,
             bricks: sets.flat_map(|set| set.members.iter().map(|member| brick_of(set.id, member))).collect(),
             options: volume.map.options.clone().into_iter().filter(|(key, _)| !is_internal(key)).collect(),
+            mirrors: MirrorRow::list(&volume.map),
             notes: Vec::new(),
         }
     }

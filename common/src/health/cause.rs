@@ -100,6 +100,9 @@ causes! {
         "remove that cause; the job then continues by itself, as 'brickctl volume jobs VOLUME' shows";
     ScheduleFailing, "schedule-failing", Degraded,
         "remove that cause; the schedule tries again within 10 minutes, or at once after 'brickctl snapshot schedule'";
+    MirrorFailing, "mirror-failing", Degraded, "remove that cause; the mirror's next cycle then continues";
+    MirrorOverdue, "mirror-overdue", Degraded,
+        "check that the mirror's unit runs and that its cycles fit its interval, or end it with 'brickctl mirror remove VOLUME'";
     DrainedImageMissing, "drained-image-missing", Degraded,
         "removed bricks are not healed: copy what you need from that snapshot, and delete it or let it expire";
     DrainedBrickDown, "drained-brick-down", Degraded,

@@ -4,12 +4,13 @@
 //! and the start of both volumes' IDs. So each cluster can tell by itself whether a mirror is overdue.
 
 use crate::ids::VolumeId;
+use serde::{Deserialize, Serialize};
 use std::fmt;
 
 const DAY_S: u64 = 86_400;
 
-/// A source and a target. A restored volume has a new ID, so it forms a new pair.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+/// A source and a target. See `Mirrors::identity`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Pair {
     source: u32,
     target: u32,

@@ -180,7 +180,7 @@ pub(crate) fn expire(volume: &mut VolumeState, period: Period) {
 }
 
 /// Whether a creation has failed for lack of space. The reason is all that the released messages carry.
-pub(crate) fn lacks_space(reason: &str) -> bool {
+pub fn lacks_space(reason: &str) -> bool {
     ["too little free space", "No space left", "ENOSPC"].iter().any(|words| reason.contains(words))
 }
 

@@ -1,5 +1,6 @@
 //! Tests of the snapshot commands, and of what other commands mean for snapshots.
 
+mod mirrors;
 mod policy;
 
 use super::schedule::{Period, due};

@@ -21,8 +21,11 @@ pub fn downgrade(result: &mut AdminResult, version: u32) {
 }
 
 fn remove_version_5(result: &mut AdminResult) {
-    if let AdminResult::Status(status) = result {
-        status.bricks.iter_mut().for_each(|brick| brick.notices.clear());
+    match result {
+        AdminResult::Status(status) => status.bricks.iter_mut().for_each(|brick| brick.notices.clear()),
+        AdminResult::Volume(volume) => volume.mirrors.clear(),
+        AdminResult::Volumes(volumes) => volumes.iter_mut().for_each(|volume| volume.mirrors.clear()),
+        _ => {}
     }
 }
 

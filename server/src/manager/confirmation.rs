@@ -6,6 +6,7 @@ use crate::manager::reports::name_of;
 use crate::manager::{BrickOrder, Manager};
 use anyhow::bail;
 use brickfs_common::cluster::admin::AdminCall;
+use brickfs_common::cluster::command::mirror::MirrorAction;
 use brickfs_common::ids::NodeId;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use std::collections::BTreeSet;
@@ -16,11 +17,13 @@ pub(super) fn confirm(manager: &Manager, call: &AdminCall) -> anyhow::Result<()>
         AdminCall::VolumeStart { name } | AdminCall::VolumeStop { name } => (name, true),
         AdminCall::VolumeSet { name, .. } | AdminCall::VolumeReset { name, .. } => (name, true),
         AdminCall::VolumeAddReplicas { name, .. } | AdminCall::VolumeAddBrick { name, .. } => (name, true),
+        AdminCall::Mirror { volume, action: MirrorAction::Claim { .. } } => (volume, true),
         // These only begin work that the status reports on, and are the remedies for a disk that hangs.
         AdminCall::VolumeReplaceBrick { name, .. } | AdminCall::VolumeEndReplace { name, .. } => (name, false),
         AdminCall::VolumeResetBrick { name, .. } | AdminCall::VolumeResetSet { name, .. } => (name, false),
         AdminCall::VolumeRemoveBrick { name, .. } | AdminCall::VolumeRemoveReplicas { name, .. } => (name, false),
         AdminCall::VolumeRebalance { name, .. } => (name, false),
+        AdminCall::Mirror { volume, action: MirrorAction::Release {} | MirrorAction::Remove { .. } } => (volume, false),
         _ => return Ok(()),
     };
     let (state, own) = (manager.state()?, manager.node.id);

@@ -2,12 +2,13 @@
 
 use anyhow::{Context as _, bail, ensure};
 use brickfs_common::cluster::admin::AdminCall;
+use brickfs_common::cluster::command::mirror::MirrorAction;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::NodeId;
 use brickfs_common::snapshot::report::SnapshotOrder;
 use std::slice;
 
-/// Refuses all but the quotas, snapshots and `volume sync` of the client's own volume.
+/// Refuses all but the quotas, snapshots, mirrors and `volume sync` of the client's own volume.
 pub(super) fn check(state: &ClusterState, client: NodeId, call: &AdminCall) -> anyhow::Result<()> {
     let (name, client) = state.client_by_id(client).context("this client is unknown or was removed")?;
     let volume = client.volume.and_then(|id| state.volume_by_id(id));
@@ -16,11 +17,21 @@ pub(super) fn check(state: &ClusterState, client: NodeId, call: &AdminCall) -> a
     match call {
         AdminCall::VolumeQuota { name, .. } | AdminCall::VolumeSync { name } if name == own => Ok(()),
         AdminCall::Snapshot { volume: name, order } if name == own => check_snapshot(volume, order),
+        AdminCall::MirrorInfo { volume, .. } if volume == own => Ok(()),
+        AdminCall::Mirror { volume, action } if volume == own => check_mirror(name, action),
         _ => bail!(
             "client '{name}' may only manage the quotas and snapshots of volume '{own}': run this command on a node, or \
              as an administrator"
         ),
     }
+}
+
+/// A takeover removes the client that the target has stored, so a client can name only itself.
+fn check_mirror(client: &str, action: &MirrorAction) -> anyhow::Result<()> {
+    if let MirrorAction::Claim { link, .. } | MirrorAction::Begin(link) = action {
+        ensure!(link.credential.as_deref() == Some(client), "client '{client}' may not act for another client");
+    }
+    Ok(())
 }
 
 /// The schedule and its snapshots are out of reach, so that they keep the history if the client is compromised.

@@ -37,6 +37,7 @@ mod join;
 mod locate;
 mod majority;
 mod managing_clients;
+mod mirrors;
 mod name_check;
 pub mod node;
 mod node_removal;
@@ -217,6 +218,7 @@ impl Manager {
             }
             AdminCall::VolumeScrub { name, action } => scrub::commands::control(self, id, name, *action)?,
             AdminCall::Snapshot { volume, order } => snapshots::change(self, id, volume, order)?,
+            AdminCall::Mirror { volume, action } => mirrors::change(self, id, volume, action)?,
             AdminCall::VolumeQuota { name, order } => quotas::change(self, id, name, order)?,
             AdminCall::VolumeRebalance { name, action } => resize::rebalance(self, id, name, *action)?,
             AdminCall::VolumeRemoveBrick { name, replica, bricks, action } => {
@@ -281,6 +283,7 @@ impl Manager {
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => bail!("needs checks first"),
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => bail!("needs checks first"),
             AdminCall::VolumeQuota { .. } | AdminCall::Snapshot { .. } => bail!("needs checks first"),
+            AdminCall::Mirror { .. } | AdminCall::MirrorInfo { .. } => bail!("needs checks first"),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => bail!("not a change"),
             AdminCall::VolumeJobs { .. } | AdminCall::VolumeAdopt { .. } => bail!("not a change"),
             AdminCall::VolumeAdoptJob { .. } => bail!("not a change"),
@@ -389,6 +392,10 @@ impl Manager {
             AdminCall::VolumeJobs { name } => AdminResult::Jobs(reports::jobs(self, &name)?),
             AdminCall::VolumeScrubAccept { name, path } => scrub::commands::accept(self, &name, &path)?,
             AdminCall::Snapshot { volume, .. } => AdminResult::Snapshots(copies::report(self, &volume)?.into()),
+            AdminCall::Mirror { .. } => AdminResult::Done {},
+            AdminCall::MirrorInfo { volume, asks_bricks } => {
+                AdminResult::Mirrors(mirrors::report(self, &volume, asks_bricks)?.into())
+            }
             AdminCall::VolumeQuota { name, order } => AdminResult::Quotas(quotas::report(self, &name, &order)?),
             AdminCall::VolumeHeal { name } => AdminResult::Heal(heal::info::report(self, &name)?),
             AdminCall::VolumeHealBegin { name, action, job, from } => {
@@ -456,6 +463,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeJobs { .. } => false,
         AdminCall::VolumeScrub { .. } | AdminCall::VolumeScrubAccept { .. } => true,
         AdminCall::VolumeHealBegin { .. } | AdminCall::VolumeQuota { .. } | AdminCall::Snapshot { .. } => true,
+        AdminCall::Mirror { .. } | AdminCall::MirrorInfo { .. } => true,
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
         AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::FleetClientAdd { .. } => true,
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeAdoptJob { .. } => false,

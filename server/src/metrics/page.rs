@@ -10,6 +10,7 @@ use brickfs_common::cluster::set_report::SetReport;
 use brickfs_common::cluster::state::{NodeRole, VolumeState};
 use brickfs_common::health::{Cause, Health, Impact, PROBLEMS_SHOWN, Problem, Verdict};
 use brickfs_common::jobs::JobStatus;
+use brickfs_common::mirror::report::MirrorRow;
 use brickfs_common::quota::report::{QuotaRow, QuotaState, WARN_PERCENT};
 use brickfs_common::size_text::size;
 use brickfs_common::volume_spec::has_checksums;
@@ -196,6 +197,7 @@ fn volume(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict) -> M
             @if hidden > 0 { p.faint { (hidden) " more sets are listed by 'brickctl volume status'." } }
             (jobs(volume, figures))
             @if let Some(it) = &figures.snapshots { (snapshots(it)) }
+            @for mirror in MirrorRow::list(&volume.map) { p.mirror { "Mirror " (mirror.describe()) } }
             @if !figures.quotas.is_empty() { (quotas(&figures.quotas)) }
         }
     }

@@ -1,6 +1,7 @@
 //! The volume options that requests consult, parsed once for each map.
 
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::mirror::Mirrors;
 use brickfs_common::snapshot::split_name;
 use brickfs_common::volume_spec::{self, Atime, ReadCheck};
 
@@ -9,6 +10,8 @@ use brickfs_common::volume_spec::{self, Atime, ReadCheck};
 pub struct Options {
     /// `read-only`
     pub is_read_only: bool,
+    /// Only a mirror may change the volume.
+    pub is_mirror_target: bool,
     /// The volume is a mounted snapshot.
     pub is_snapshot: bool,
     /// `atime`
@@ -26,6 +29,7 @@ impl Options {
         let sees_all_reads = atime == Atime::Strict || read_check != ReadCheck::Off;
         Options {
             is_read_only: volume_spec::is_read_only(&map.options),
+            is_mirror_target: Mirrors::of(map).is_target(),
             is_snapshot: split_name(&map.name).1.is_some(),
             atime,
             read_check,

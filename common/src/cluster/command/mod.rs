@@ -6,6 +6,7 @@
 
 pub mod client;
 pub mod elastic;
+pub mod mirror;
 pub mod node;
 pub mod path;
 pub mod refusal;
@@ -194,6 +195,15 @@ pub enum Command {
         /// The time of the sender, in milliseconds since 1970.
         now_ms: u64,
     },
+    /// A change of a volume's mirrors.
+    Mirror {
+        /// The volume.
+        volume: VolumeId,
+        /// The change.
+        action: mirror::MirrorAction,
+        /// The time of the sender, in milliseconds since 1970.
+        now_ms: u64,
+    },
     /// Set the key for proofs of locks, unless the cluster has one.
     SetLockKey(GrantKey),
     /// Raise the replica count of a volume.
@@ -224,6 +234,7 @@ impl Command {
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
             Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } => 7,
             Command::Snapshot { action, .. } => action.needs_version(),
+            Command::Mirror { .. } => crate::versions::CLUSTER_VERSION_0_5,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == crate::volume_spec::JOB_BUDGET
                     || key == crate::volume_spec::CHANGE_INDEX_MIB
@@ -283,6 +294,9 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
             volume::by_id_mut(&mut next, *volume)?.quotas.reattach(*lost, dir, *parent)?;
         }
         Command::Snapshot { volume, action, now_ms } => snapshot::apply(&mut next, *volume, action, *now_ms)?,
+        Command::Mirror { volume, action, now_ms } => {
+            mirror::apply(volume::by_id_mut(&mut next, *volume)?, action, *now_ms)?
+        }
         Command::RenameNode { node, name } => node::rename(&mut next, *node, name)?,
         Command::AddToken(add) => token::add(&mut next, add)?,
         Command::AddNode(add) => node::add(&mut next, add)?,
@@ -310,6 +324,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::Resize(resize) => elastic::apply(&mut next, resize)?,
     }
     snapshot::follow(state, &mut next, command)?;
+    mirror::follow(state, &mut next, command)?;
     next.applied += 1;
     Ok(next)
 }

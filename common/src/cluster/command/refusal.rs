@@ -24,6 +24,9 @@ pub enum Refusal {
     /// A command that does not fit the volume's snapshots.
     #[error(transparent)]
     Snapshot(#[from] super::snapshot::SnapshotRefusal),
+    /// A command that does not fit the volume's mirrors.
+    #[error(transparent)]
+    Mirror(#[from] super::mirror::MirrorRefusal),
     /// A step that does not fit the state of the CA rotation.
     #[error(transparent)]
     Ca(#[from] crate::cluster::ca_rotation::CaRefusal),

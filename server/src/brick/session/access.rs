@@ -9,11 +9,13 @@
 use crate::security::grants::Grant;
 use aes::Aes128;
 use aes::cipher::{BlockDecrypt as _, BlockEncrypt as _, KeyInit as _};
+use brickfs_common::cluster::fleet_rights::FleetRights;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::VolumeNews;
 use brickfs_common::fop::{CallHeader, Fop, FopReply, Hello, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, GrantKey, NodeId};
 use brickfs_common::leases::{LeaseKey, LeaseRequest};
+use brickfs_common::mirror::FEATURE_MIRROR;
 use brickfs_common::stripes::{piece_of, with_piece};
 use brickfs_common::writeback::{Status, Tag};
 use brickfs_volume::namespace::permissions::NOBODY;
@@ -68,6 +70,9 @@ impl Access {
             && *hello.volume_id.get_or_insert(volume) != volume
         {
             return Err(format!("client '{name}' may not use this volume"));
+        }
+        if !FleetRights::of(client.id).manage {
+            hello.features &= !FEATURE_MIRROR;
         }
         hello.client = compute_mount_id(client.id, hello.client);
         self.admit_status(&mut hello.writeback);

@@ -20,6 +20,7 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::BrickId;
+use brickfs_common::mirror::Mirrors;
 use brickfs_common::snapshot::SNAPSHOTS_MAX;
 use brickfs_common::snapshot::report::{SnapshotOrder, SnapshotReport};
 use brickfs_common::snapshot::schedule::{Period, Retention};
@@ -119,7 +120,7 @@ pub(super) fn figures(volume: &VolumeState) -> Option<SnapshotFigures> {
         count: report.snapshots.len() as u64,
         age_s: newest.map(|row| now_ms().saturating_sub(row.created_ms) / 1_000),
         interval_s: report.schedule.series().next().map(|(series, _)| series.length_ms() / 1_000),
-        mirrors: mirrors::figures(volume.map.id, &report.snapshots, now_ms() / 1_000),
+        mirrors: mirrors::figures(volume.map.id, &Mirrors::of(&volume.map), &report.snapshots, now_ms() / 1_000),
         failure: report.failure.map(|it| format!("'{}': {}", it.name, it.reason)),
     })
 }

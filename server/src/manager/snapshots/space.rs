@@ -153,7 +153,10 @@ fn measure(
 }
 
 /// The bricks on which an image is a full copy.
-pub(super) fn bricks_without_reflinks(manager: &Manager, volume: &VolumeState) -> anyhow::Result<Vec<BrickId>> {
+pub(in crate::manager) fn bricks_without_reflinks(
+    manager: &Manager,
+    volume: &VolumeState,
+) -> anyhow::Result<Vec<BrickId>> {
     ask_all(manager, volume, &BrickOrder::WithoutReflinks { volume: volume.map.id, applied: manager.state()?.applied })
 }
 

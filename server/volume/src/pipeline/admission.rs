@@ -10,7 +10,8 @@ use crate::sessions::clients::Clients;
 use crate::stripes::fencing;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::Fop;
-use brickfs_common::ids::Gfid;
+use brickfs_common::ids::{ClientId, Gfid};
+use brickfs_common::mirror::FEATURE_MIRROR;
 use brickfs_records::effect::Outcome as StoredResult;
 use brickfs_set::admission::rules::Call;
 use brickfs_set::admission::{Denied, Ticket};
@@ -117,10 +118,23 @@ pub fn check_session(state: &mut State, request: &Request) -> Standing {
     check_address(state, request).map_or_else(Standing::Refused, |()| Standing::New)
 }
 
+fn is_mirror(state: &State, client: ClientId) -> bool {
+    state.clients.by_id.get(&client).is_some_and(|it| it.features & FEATURE_MIRROR != 0)
+}
+
+/// Whether a client's changes are refused. Only a mirror may change a target, and a takeover fences it.
+pub fn is_read_only_for(state: &State, client: ClientId) -> bool {
+    state.options.is_read_only || state.options.is_mirror_target != is_mirror(state, client)
+}
+
 /// Refuses a new request that was sent by an old map, or that would change a read-only volume.
 fn check_address(state: &mut State, request: &Request) -> Result<(), Stop> {
     let Request { header, fop, .. } = request;
-    if !fop.is_mutation() && state.options.is_read_only && matches!(fop, Fop::Open { writes: true, .. }) {
+    // A mirror opens and locks the root before it claims its target.
+    if !fop.is_mutation()
+        && matches!(fop, Fop::Open { writes: true, .. })
+        && (state.options.is_read_only || state.options.is_mirror_target && !is_mirror(state, request.client))
+    {
         return Err(Errno::EROFS.into());
     }
     // A move changes the version of a file, so a backup need not know where it is.
@@ -138,7 +152,7 @@ fn check_address(state: &mut State, request: &Request) -> Result<(), Stop> {
     if has_old_epoch || has_old_layout {
         return Err(Errno::ESTALE.into());
     }
-    if state.options.is_read_only { Err(Errno::EROFS.into()) } else { Ok(()) }
+    if is_read_only_for(state, request.client) { Err(Errno::EROFS.into()) } else { Ok(()) }
 }
 
 /// Parks a request that has ended with `Retry`, if a rule has delayed its change.

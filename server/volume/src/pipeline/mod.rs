@@ -255,7 +255,7 @@ fn hold(request: &Request, ran: Ran) -> Progress {
 pub fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
     let (volume, set) = (&request.volume, request.set());
     let state = &mut *volume.lock();
-    let is_read_only = state.options.is_read_only;
+    let is_read_only = ran.is_err() && admission::is_read_only_for(state, request.client);
     // A release has no stored result, so a retry would count it twice. Its reply reveals nothing.
     let is_release = matches!(request.fop, Fop::Release { .. });
     let engine = match state.brick(set) {

@@ -10,6 +10,7 @@
 //! | `watch` | finds the quotas whose directories are gone |
 
 pub mod calls;
+mod pending;
 mod recount;
 pub mod round;
 pub mod surveys;

@@ -17,6 +17,7 @@ use futures::future::join_all;
 /// Checks the next few quotas. Call it every second.
 pub async fn run(volume: &Volume, propose: &Propose) {
     let Some((set, turn)) = take_turn(volume) else { return };
+    super::pending::apply(volume, propose).await;
     let checks: Vec<_> = turn.into_iter().map(|(project, dir)| check(volume, propose, set, project, dir)).collect();
     // What cannot be asked now keeps its last result until its next turn.
     join_all(checks).await;

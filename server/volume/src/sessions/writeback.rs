@@ -40,8 +40,10 @@ pub fn answer_status(state: &mut State, ask: &Ask, status: &Status) -> FopReply 
         // A change may have waited for this permit.
         state.bricks().for_each(|engine| engine.wake_parked());
     }
-    let is_allowed =
-        state.world.cluster_version() >= CLUSTER_VERSION_0_4 && !state.options.is_read_only && !is_suspended;
+    let is_allowed = state.world.cluster_version() >= CLUSTER_VERSION_0_4
+        && !state.options.is_read_only
+        && !state.options.is_mirror_target
+        && !is_suspended;
     let tag = status.tag.map_or(Tag(0), |tag| tag.granted_to(ask.asker.client));
     let unlimited = Usage { bytes: u64::MAX, inodes: u64::MAX };
     let mut offer = Offer { is_granted: is_valid && is_allowed, tag, now: state.now(), room: unlimited, is_exclusive };
