@@ -8,6 +8,7 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
+use brickfs_common::mirror::Mirrors;
 use brickfs_common::snapshot::serving::IMAGES_DIR;
 use brickfs_common::snapshot::{Restore, derive_id};
 use brickfs_common::volume_spec::reserve_percent;
@@ -125,8 +126,10 @@ pub fn stage_restore(
         images::remove(&copy)?;
     }
     let snapshot = volume.snapshots.find(&restore.name).context("the snapshot is gone")?;
+    // A takeover deletes the previous contents at once.
+    let reserve = reserve_percent(&map.options) / if Mirrors::of(map).is_target() { 2 } else { 1 };
     let check_space = |space: Space| {
-        ensure!(!images::is_short(space, reserve_percent(&map.options)), LacksSpace);
+        ensure!(!images::is_short(space, reserve), LacksSpace);
         Ok(())
     };
     let has_image = snapshot.copies(map, set.id).any(|holder| holder == member);

@@ -50,6 +50,7 @@ pub async fn run(node: Arc<Node>, bricks: Arc<Bricks>) {
                 used: HashMap::new(),
                 warned: None,
                 examined: 0,
+                examined_for_mirror: 0,
                 mounted: Vec::new(),
             };
             let (worker, volume) = (earlier.unwrap_or_else(new), volume.clone());
@@ -67,6 +68,8 @@ struct Worker {
     warned: Option<Instant>,
     /// The last failed attempt of the schedule for which the newest snapshot was measured.
     examined: u64,
+    /// The same for the attempts of mirrors.
+    examined_for_mirror: u64,
     /// The snapshots that were mounted at the last tick.
     mounted: Vec<VolumeId>,
 }
@@ -75,6 +78,7 @@ impl Worker {
     fn work(mut self, volume: &VolumeState) -> Worker {
         self.close_idle(volume);
         self.expire_newest(volume);
+        self.expire_mirror_base(volume);
         self.avoid_dead_nodes(volume);
         for (number, brick) in find_missing(volume, self.node.id) {
             tracing::warn!(volume = volume.map.name, %brick, number, "a brick has lost its image of a snapshot");
@@ -134,6 +138,20 @@ impl Worker {
                 "expiring the newest snapshot to make room"
             );
             self.send(volume, SnapshotAction::Delete { name: newest.name.clone() });
+        }
+    }
+
+    fn expire_mirror_base(&mut self, volume: &VolumeState) {
+        let attempt = volume.snapshots.last_number;
+        // The measurement takes a while, in which another attempt may succeed.
+        let still_fails = |now: &VolumeState| now.snapshots.failure.is_some();
+        if still_fails(volume)
+            && std::mem::replace(&mut self.examined_for_mirror, attempt) != attempt
+            && let Some(base) = super::last_resort::obstructing_base(volume, self.node.id)
+            && self.node.state().is_ok_and(|state| state.volume_by_id(volume.map.id).is_some_and(still_fails))
+        {
+            tracing::warn!(volume = volume.map.name, snapshot = base.name, "deleting a mirror's snapshot to make room");
+            self.send(volume, SnapshotAction::Delete { name: base.name.clone() });
         }
     }
 

@@ -112,6 +112,20 @@ pub fn run_if_due(brick: &Path, expected: &BrickIdentity) -> anyhow::Result<()> 
     Ok(flush(brick)?)
 }
 
+/// Deletes a closed brick's files, and keeps its identity and its images. Only a swap makes it usable again.
+pub fn discard_contents(brick: &Path) -> io::Result<()> {
+    for dir in [brick.to_owned(), brick.join(DOT_DIR).join("handles")] {
+        for entry in fs::read_dir(dir)? {
+            match entry? {
+                (path, _) if path.ends_with(DOT_DIR) => {}
+                (path, rustix::fs::FileType::Directory) => fs::remove_tree(&path)?,
+                (path, _) => fs::remove_file(path)?,
+            }
+        }
+    }
+    flush(brick)
+}
+
 fn set_aside(brick: &Path, staging: &Path) -> io::Result<()> {
     for kept in [IMAGES_DIR, PREVIOUS_DIR] {
         if fs::exists(brick.join(kept))? {

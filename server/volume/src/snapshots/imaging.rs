@@ -14,6 +14,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::size_text::size;
 use brickfs_common::snapshot::derive_id;
+use brickfs_common::snapshot::mirror::MirrorName;
 use brickfs_common::snapshot::serving::{IMAGES_DIR, image_of};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_common::volume_spec::{has_checksums, reserve_percent};
@@ -77,6 +78,8 @@ pub(super) fn order(
     let (creation, (set_map, member)) = creation.zip(own).ok_or(Stop::UNAVAILABLE)?;
     snapshots::begin_image(engine, number);
     let identity = BrickIdentity::of(&map, set_map, &image_of(member, number));
+    // A mirror deletes a snapshot, and so frees what users have deleted, only after it has taken the next.
+    let may_use_reserve = !creation.allows_copy && MirrorName::parse(&creation.name).is_some();
     let imaging = Imaging {
         job: engine.jobs().start(JobKind::Imaging),
         site: Site { volume: volume.for_background(), set, number },
@@ -86,7 +89,7 @@ pub(super) fn order(
         allows_copy: creation.allows_copy,
         is_last_copy: set_map.successors(brick).next().is_none(),
         has_checksums: has_checksums(&map.options),
-        reserve_percent: reserve_percent(&map.options),
+        reserve_percent: reserve_percent(&map.options) / if may_use_reserve { 2 } else { 1 },
         repairs: snapshots::stamp(engine).repairs,
     };
     drop(state);

@@ -12,6 +12,7 @@ use crate::replication::disks;
 use crate::{SetEngine, Stop};
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::Gfid;
+use brickfs_common::mirror::{HOLDING, RECORD_XATTR};
 use brickfs_common::name::RESERVED_XATTR_PREFIX;
 use brickfs_records::effect::{Item, Step};
 use brickfs_replication::space::Growth;
@@ -40,7 +41,8 @@ impl Rule for FreeSpace {
                 leave_room(set, change, growth)?;
                 continue;
             };
-            let fits = fits_in_place(set, step)? || allow_overdraft(set, change) && can_afford(set, growth)?;
+            let fits = fits_in_place(set, step)?
+                || (is_mirror_record(step) || allow_overdraft(set, change)) && can_afford(set, growth)?;
             if !fits {
                 return Err(full.into());
             }
@@ -78,6 +80,15 @@ fn growth_of(set: &SetEngine, change: &Change, step: &Step) -> Option<Growth> {
         _ => return None,
     };
     Some(Growth { bytes, inodes })
+}
+
+/// Whether a step belongs to a mirror's bookkeeping, without which it could delete nothing on a full target.
+fn is_mirror_record(step: &Step) -> bool {
+    match step {
+        Step::Xattr { gfid, name, .. } => Gfid(*gfid) == Gfid::ROOT && name[..] == *RECORD_XATTR,
+        Step::Make { place, .. } => place.parent() == Gfid::ROOT && place.name == HOLDING.as_bytes(),
+        _ => false,
+    }
 }
 
 /// Whether a step needs no blocks that its file lacks.
