@@ -21,6 +21,9 @@ const REPLY_MAX_BYTES: usize = 16 << 20;
 /// How long a node that joins or restores may be silent: it starts its services again as a member.
 const JOIN_RETRY_FOR: Duration = Duration::from_secs(30);
 
+/// The error for a call that `brickd` does not know.
+pub const TOO_NEW: &str = "this command or option is newer than the running brickd: upgrade brickd and restart it";
+
 /// Sends a call and waits for its answer.
 pub fn call(to: impl Into<Door>, call: &AdminCall) -> anyhow::Result<AdminResult> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -96,7 +99,7 @@ async fn send(door: &Door, call: &AdminCall) -> anyhow::Result<AdminResult> {
 /// A `brickd` of an earlier release refuses a new call with its JSON parser's error, which lists every call that it has.
 fn describe_refusal(message: &str) -> &str {
     match message.starts_with("not an admin call: unknown ") {
-        true => "this command or option is newer than the running brickd: upgrade brickd and restart it",
+        true => TOO_NEW,
         false => message,
     }
 }

@@ -6,7 +6,7 @@ mod door;
 pub mod interrupts;
 pub mod notice;
 
-pub use calls::{ask_once, call, unexpected};
+pub use calls::{TOO_NEW, ask_once, call, unexpected};
 pub use door::Door;
 
 /// A wrong use of the command that only shows while it runs: exit code 2.

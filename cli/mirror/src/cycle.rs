@@ -6,95 +6,84 @@
 //! The record is stored on the target before the source's snapshot is taken. So if there is no record, the target equals the
 //! one snapshot that the source has of this pair. All state is in the two volumes, and any host can continue a cycle.
 
-use super::attributes;
-use super::files::{Files, unless};
+use super::claim::Claim;
+use super::files::Files;
 use super::fill::Fill;
+use super::gaps::{self, Gaps, Incomplete};
 use super::meter::Meter;
 use super::options::Options;
+use super::pairing::{Pairing, SAVED_PREFIX, names, needs_verify};
 use super::place::Placed;
 use super::prune::{Changed, Prune};
-use super::site::Site;
-use super::target::{Diverged, HOLDING, Phase, RECORD_XATTR, Record, Target};
+use super::site::{NoRoom, Site};
+use super::target::{Diverged, HOLDING, Phase, Record, Target, has_record};
 use super::tasks::Position;
+use super::{attributes, room};
 use anyhow::{bail, ensure};
 use brickfs_admin::clock::now_ms;
-use brickfs_admin::notice;
+use brickfs_admin::{interrupts, notice};
 use brickfs_common::attr::Attr;
-use brickfs_common::errno::Errno;
-use brickfs_common::fop::Fop;
 use brickfs_common::name::Name;
-use brickfs_common::quota::report::HAS_QUOTAS;
-use brickfs_common::snapshot::mirror::{MirrorName, Pair};
-use brickfs_common::snapshot::report::SnapshotRow;
-use bytes::Bytes;
+use brickfs_common::snapshot::mirror::MirrorName;
+use std::time::{Duration, Instant};
 
+/// How long a full source may take to delete the old snapshot, if that makes room for the new one.
+const EXPIRY_TIME: Duration = Duration::from_secs(8);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 /// Where the recovery from a power loss puts objects whose names were lost.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// An error that no further attempt can cure.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Refusal(String);
-
-fn needs_verify(reason: &str) -> anyhow::Error {
-    Refusal(format!("{reason}: run the mirror with --verify, which makes the target equal to the source")).into()
-}
-
-fn names(rows: Vec<SnapshotRow>) -> Vec<String> {
-    rows.into_iter().map(|row| row.name).collect()
+/// The target's saved snapshot, if the record is about undoing the target's own changes.
+fn saved_of(record: &Record) -> Option<String> {
+    record.old.clone().filter(|old| old.starts_with(SAVED_PREFIX))
 }
 
 fn lost_and_found(files: &Files) -> anyhow::Result<Option<Attr>> {
     Ok(files.lookup(files.root(), &Name::new(LOST_AND_FOUND)?)?)
 }
 
+fn have_equal_roots(one: &Files, other: &Files) -> anyhow::Result<bool> {
+    Ok(one.stat(one.root())?.mtime == other.stat(other.root())?.mtime)
+}
+
 /// See the module.
 pub struct Cycle<'a> {
-    options: &'a Options,
-    source_site: &'a Site,
-    target_site: &'a Site,
+    pairing: Pairing<'a>,
     target: Target,
-    pair: Pair,
 }
 
 impl<'a> Cycle<'a> {
-    /// Checks and locks the target.
-    pub fn open(options: &'a Options, (source_site, target_site): &'a (Site, Site)) -> anyhow::Result<Cycle<'a>> {
-        let (source, files) = (source_site.open(None)?.map(), target_site.open(None)?);
-        let map = files.map();
-        ensure!(source.id != map.id, Refusal("the target is the source itself: name another volume".to_owned()));
-        ensure!(
-            !map.options.contains_key(HAS_QUOTAS),
-            Refusal("the target has quotas, which renames and hard links cannot cross: remove them".to_owned())
-        );
-        Ok(Cycle {
-            options,
-            source_site,
-            target_site,
-            target: Target::lock(files)?,
-            pair: Pair::new(source.id, map.id),
-        })
+    /// Locks the target.
+    pub fn open(options: &Options, source: &'a Site, target: &'a Site) -> anyhow::Result<Cycle<'a>> {
+        let locked = Target::lock(target.open_as_target()?)?;
+        Ok(Cycle { pairing: Pairing::read(options, source, target)?, target: locked })
     }
 
-    fn snapshots_of(&self, site: &Site) -> anyhow::Result<Vec<SnapshotRow>> {
-        site.snapshots(|pair| pair == self.pair)
+    /// What decides whether the cycle may run.
+    pub fn claim(&self) -> Claim<'_> {
+        Claim { cycle: self, pairing: &self.pairing, target: &self.target }
     }
 
-    fn is_own(&self, record: &Record) -> bool {
-        MirrorName::parse(&record.new).is_some_and(|name| name.pair == self.pair)
+    fn names_at(&self, site: &Site) -> anyhow::Result<Vec<String>> {
+        self.pairing.snapshots_of(site).map(names)
+    }
+
+    /// The unfinished cycle. Fails if it is another mirror's.
+    pub fn record(&self) -> anyhow::Result<Option<Record>> {
+        let Some(record) = self.target.record()? else { return Ok(None) };
+        let (own, pair) = (self.pairing.pair, MirrorName::parse(&record.new).map(|name| name.pair));
+        if pair == Some(own) || pair == Some(own.reversed()) && saved_of(&record).is_some() {
+            return Ok(Some(record));
+        }
+        Err(needs_verify("the target has an unfinished copy of another volume"))
     }
 
     /// Records a new cycle. Its snapshot gets a name that neither volume has.
-    fn begin(&self, old: Option<String>) -> anyhow::Result<Record> {
-        let mut used = names(self.snapshots_of(self.source_site)?);
-        used.extend(names(self.snapshots_of(self.target_site)?));
-        // A cycle that is run by hand must not end the alert of a repeating mirror.
-        let inherited = used.last().and_then(|name| MirrorName::parse(name)).map(|name| name.interval_s);
-        let mut name = MirrorName {
-            taken_s: now_ms() / 1_000,
-            interval_s: self.options.every.or(inherited).unwrap_or(0),
-            pair: self.pair,
-        };
+    pub fn begin(&self, old: Option<String>) -> anyhow::Result<Record> {
+        let Pairing { source, target, pair, settings, .. } = self.pairing;
+        let mut used = [self.names_at(source)?, self.names_at(target)?].concat();
+        used.extend(self.target.record().ok().flatten().map(|record| record.new));
+        let mut name = MirrorName { taken_s: now_ms() / 1_000, interval_s: settings.interval_s, pair };
         while used.contains(&name.to_string()) {
             name.taken_s += 1;
         }
@@ -103,51 +92,82 @@ impl<'a> Cycle<'a> {
         Ok(record)
     }
 
-    /// Gives up an unfinished cycle for one that compares everything. It asks first, because that deletes what others have written.
-    pub fn begin_verify(&self, confirm: impl FnOnce() -> anyhow::Result<()>) -> anyhow::Result<()> {
-        if !self.target.is_empty()? {
-            confirm()?;
-        }
-        self.source_site.settle()?;
-        self.target_site.settle()?;
-        self.expire()?;
-        self.begin(None).map(drop)
-    }
-
     /// Copies the source as it is now, and returns the name of its snapshots. An unfinished cycle has an older state, so it is
-    /// completed first and followed by another.
+    /// completed first and followed by another. A copy that lacks files is sealed too, and gives the error [`Incomplete`].
     pub fn run(&self, meter: &Meter) -> anyhow::Result<String> {
-        let earlier = names(self.source_site.settle()?.snapshots);
-        let name = self.run_once(meter)?;
-        if earlier.contains(&name) { self.run_once(meter) } else { Ok(name) }
+        self.claim().without_loss()?;
+        if self.pairing.settings.keep.is_none() {
+            notice::report("warning: the target keeps up to 200 snapshots until a run has stored --keep");
+        }
+        let earlier = names(self.pairing.source.settle()?.snapshots);
+        let quotas = self.pairing.add_quotas()?;
+        let (mut name, mut lacking) = self.run_once(meter)?;
+        if earlier.contains(&name) {
+            (name, lacking) = self.run_once(meter)?;
+        }
+        self.pairing.retain_quotas(&quotas)?;
+        lacking.map_or(Ok(name), |lacking| Err(lacking.into()))
     }
 
-    fn run_once(&self, meter: &Meter) -> anyhow::Result<String> {
+    fn run_once(&self, meter: &Meter) -> anyhow::Result<(String, Option<Incomplete>)> {
         // A snapshot that an earlier attempt has requested must not meet this one's changes.
-        self.target_site.settle()?;
-        self.expire()?;
-        let mut record = match self.target.record()? {
-            Some(record) if self.is_own(&record) => record,
-            Some(_) => {
-                return Err(needs_verify("the target has an unfinished copy of another volume, or one was restored"));
-            }
-            None => match self.snapshots_of(self.source_site)?.pop() {
-                None if self.target.is_empty()? => self.begin(None)?,
-                None => {
-                    return Err(needs_verify("the target is not empty, and has no snapshot in common with the source"));
-                }
-                Some(SnapshotRow { name, .. }) => match self.reopen_if_disturbed(&name)? {
-                    Some(record) => record,
-                    None if names(self.snapshots_of(self.target_site)?).contains(&name) => {
-                        self.check_other_mirrors(&name)?;
-                        self.begin(Some(name))?
-                    }
-                    None => return self.seal(name, meter),
+        self.pairing.target.settle()?;
+        self.pairing.expire()?;
+        self.pairing.begin()?;
+        let mut record = match (self.record()?, self.names_at(self.pairing.source)?.pop()) {
+            (Some(record), _) => self.rewind(record, meter)?,
+            (None, None) => self.without_base().and_then(|()| self.begin(None))?,
+            (None, Some(name)) => match self.reopen_if_disturbed(&name)? {
+                Some(record) => record,
+                None if self.pairing.target.has(&name)? => self.begin(Some(name))?,
+                None => match self.seal(name.clone(), meter) {
+                    // The source's newer deletions may make room.
+                    Err(error) if error.is::<NoRoom>() && self.record()?.is_none() => self.begin(Some(name))?,
+                    result => return result,
                 },
             },
         };
-        self.complete(&mut record, meter)?;
+        match self.complete(&mut record, meter) {
+            Err(error) if room::is_full(&error) && self.has_shrunk_since(&record)? => {
+                notice::report("warning: the target is full, so all of it is compared with a newer, smaller snapshot");
+                record = self.begin(None)?;
+                room::once_freed(|| self.complete(&mut record, meter))?;
+            }
+            result => result?,
+        }
         self.seal(record.new, meter)
+    }
+
+    fn has_shrunk_since(&self, record: &Record) -> anyhow::Result<bool> {
+        let source = self.pairing.source;
+        Ok(self.pairing.is_protected()
+            && source.has(&record.new)?
+            && room::has_shrunk(&source.open(None)?, &source.open(Some(&record.new))?)?)
+    }
+
+    /// Allows a comparison with the target, unless people may have written there.
+    fn without_base(&self) -> anyhow::Result<()> {
+        if !self.pairing.is_protected() {
+            return Err(needs_verify("the source has lost the mirror's snapshot"));
+        }
+        notice::report("warning: the source has lost the mirror's snapshot, so all of the target is compared");
+        Ok(())
+    }
+
+    /// If the record says so, takes the target from its saved snapshot back to one that the source has too. Returns the
+    /// cycle that follows.
+    fn rewind(&self, mut record: Record, meter: &Meter) -> anyhow::Result<Record> {
+        let (Some(saved), site) = (saved_of(&record), self.pairing.target) else { return Ok(record) };
+        if !(site.has(&saved)? && site.has(&record.new)?) {
+            return self.begin(None);
+        }
+        let (old, new) = (site.open(Some(&saved))?, site.open(Some(&record.new))?);
+        match self.run_passes(&mut record, Some(&old), &new, meter) {
+            Err(error) if error.is::<Diverged>() => return self.begin(None),
+            result => result?,
+        }
+        gaps::close(&self.target, &record.new)?;
+        self.begin(gaps::report(&self.target.files)?.is_none().then_some(record.new))
     }
 
     fn complete(&self, record: &mut Record, meter: &Meter) -> anyhow::Result<()> {
@@ -159,20 +179,26 @@ impl<'a> Cycle<'a> {
         }
     }
 
-    /// Checks that no name was added to the target's root or removed from it since the record was removed. The recovery from
-    /// a power loss runs in the background and can add `lost+found` that late. Then the cycle has to be closed again.
+    /// Whether the recovery from a power loss, which runs in the background, has added `lost+found` to the target since it
+    /// equalled this snapshot. Fails if its root has changed otherwise.
+    pub fn is_disturbed(&self, snapshot: &Files) -> anyhow::Result<bool> {
+        if have_equal_roots(snapshot, &self.target.files)? {
+            return Ok(false);
+        }
+        match self.has_stray_lost_and_found(snapshot)? {
+            true => Ok(true),
+            false => Err(needs_verify("the root of the target has been changed since the last cycle")),
+        }
+    }
+
+    /// A cycle whose target is disturbed has to be closed again.
     fn reopen_if_disturbed(&self, snapshot: &str) -> anyhow::Result<Option<Record>> {
-        let source = self.source_site.open(Some(snapshot))?;
-        let is_equal = |copy: &Files| anyhow::Ok(source.stat(source.root())?.mtime == copy.stat(copy.root())?.mtime);
-        if is_equal(&self.target.files)? {
+        let (source, site) = (self.pairing.source.open(Some(snapshot))?, self.pairing.target);
+        if !self.is_disturbed(&source)? {
             return Ok(None);
         }
-        if !self.has_stray_lost_and_found(&source)? {
-            return Err(needs_verify("the root of the target has been changed since the last cycle"));
-        }
-        let is_taken = self.snapshots_of(self.target_site)?.iter().any(|row| row.name == snapshot);
-        if is_taken && !is_equal(&self.target_site.open(Some(snapshot))?)? {
-            self.target_site.delete([snapshot.to_owned()])?;
+        if site.has(snapshot)? && !have_equal_roots(&source, &site.open(Some(snapshot))?)? {
+            site.delete([snapshot.to_owned()])?;
         }
         let record =
             Record { old: None, new: snapshot.to_owned(), phase: Phase::Closing, position: Position::default() };
@@ -180,82 +206,103 @@ impl<'a> Cycle<'a> {
         Ok(Some(record))
     }
 
-    /// Notices that another mirror has written to the target since this snapshot, or that the direction was reversed.
-    fn check_other_mirrors(&self, snapshot: &str) -> anyhow::Result<()> {
-        let target = self.target.files.map().id;
-        let mut rows = self.target_site.snapshots(|pair| pair.has_target(target) || pair == self.pair.reversed())?;
-        match rows.pop().filter(|row| row.name != snapshot) {
-            Some(row) => {
-                Err(needs_verify(&format!("the target has been used since the last cycle, as '{}' shows", row.name)))
-            }
-            None => Ok(()),
-        }
-    }
-
     fn advance(&self, record: &mut Record, phase: Phase) -> anyhow::Result<()> {
-        (record.phase, record.position) = (phase, Position::default());
-        self.target.set_record(Some(record))
+        let next = Record { phase, position: Position::default(), ..record.clone() };
+        self.target.set_record(Some(&next))?;
+        *record = next;
+        Ok(())
     }
 
     /// Takes the source's snapshot, and deletes those of cycles that were given up.
-    fn start(&self, record: &mut Record) -> anyhow::Result<()> {
-        let (existing, copied) = (self.source_site.settle()?.snapshots, names(self.snapshots_of(self.target_site)?));
-        let mut abandoned = names(self.snapshots_of(self.source_site)?);
+    fn start(&self, record: &mut Record, meter: &Meter) -> anyhow::Result<()> {
+        let Pairing { source, target, .. } = self.pairing;
+        let (existing, copied) = (names(source.settle()?.snapshots), self.names_at(target)?);
+        let mut abandoned = self.names_at(source)?;
         abandoned.retain(|name| *name != record.new && Some(name) != record.old.as_ref() && !copied.contains(name));
-        self.source_site.delete(abandoned)?;
-        if !existing.iter().any(|row| row.name == record.new) {
+        source.delete(abandoned)?;
+        if !existing.contains(&record.new) {
             // The name has to give the time of this attempt.
             if MirrorName::parse(&record.new).is_none_or(|name| name.taken_s + 10 < now_ms() / 1_000) {
                 *record = self.begin(record.old.clone())?;
             }
-            self.source_site.take(&record.new, self.options.copy)?;
+            self.take_at_source(record)?;
         }
-        let new = self.source_site.open(Some(&record.new))?;
-        let get = Fop::GetXattr { object: new.root(), name: Bytes::from_static(RECORD_XATTR) };
-        if unless(&[Errno::ENODATA], new.data(get))?.is_some()
-            || new.lookup(new.root(), &Name::new(HOLDING)?)?.is_some()
-        {
-            self.source_site.delete([record.new.clone()])?;
+        let new = source.open(Some(&record.new))?;
+        if has_record(&new)? || new.lookup(new.root(), &Name::new(HOLDING)?)?.is_some() {
+            source.delete([record.new.clone()])?;
             bail!(
                 "another mirror is writing to the source: try again after its cycle; if none is, rename '/{HOLDING}'"
             );
         }
         self.target.remove_from_root(HOLDING)?;
+        if self.has_lost_old(record)? {
+            self.without_base()?;
+            record.old = None;
+        }
+        if record.old.is_none() {
+            room::shed(&new, &self.target, meter)?;
+        }
         self.advance(record, if record.old.is_some() { Phase::Pruning } else { Phase::Filling })
     }
 
-    fn open_snapshot(&self, name: &str) -> anyhow::Result<Files> {
-        match self.snapshots_of(self.source_site)?.iter().any(|row| row.name == name) {
-            true => self.source_site.open(Some(name)),
-            false => Err(needs_verify(&format!("the source has lost its snapshot '{name}'"))),
+    fn has_lost_old(&self, record: &Record) -> anyhow::Result<bool> {
+        record.old.as_ref().map_or(Ok(false), |old| self.pairing.source.has(old).map(|has_it| !has_it))
+    }
+
+    /// A full source deletes the old snapshot if that makes room for the new one.
+    fn take_at_source(&self, record: &Record) -> anyhow::Result<()> {
+        let take = || self.pairing.source.take(&record.new, self.pairing.settings.copy);
+        let error = match take() {
+            Err(error) if error.is::<NoRoom>() && record.old.is_some() => error,
+            result => return result,
+        };
+        let end = Instant::now() + EXPIRY_TIME;
+        while Instant::now() < end {
+            if self.has_lost_old(record)? {
+                return room::once_freed(take);
+            }
+            interrupts::sleep_until(Instant::now() + POLL_EVERY)?;
         }
+        Err(error)
     }
 
     /// Goes through the remaining phases.
     fn transfer(&self, record: &mut Record, meter: &Meter) -> anyhow::Result<()> {
-        match record.phase {
-            Phase::Diverged => bail!(Diverged),
-            Phase::Starting => self.start(record)?,
-            Phase::Pruning | Phase::Filling | Phase::Closing => {}
+        let source = self.pairing.source;
+        ensure!(record.phase != Phase::Diverged, Diverged);
+        if record.phase != Phase::Starting
+            && (!source.has(&record.new)? || record.phase != Phase::Closing && self.has_lost_old(record)?)
+        {
+            self.without_base()?;
+            *record = self.begin(None)?;
         }
-        let (target, new) = (&self.target, self.open_snapshot(&record.new)?);
-        let old = record.old.as_deref().filter(|_| record.phase != Phase::Closing);
-        let old = old.map(|name| self.open_snapshot(name)).transpose()?;
+        if record.phase == Phase::Starting {
+            self.start(record, meter)?;
+        }
+        let new = source.open(Some(&record.new))?;
+        if record.phase != Phase::Closing {
+            let old = record.old.as_deref().map(|name| source.open(Some(name))).transpose()?;
+            self.run_passes(record, old.as_ref(), &new, meter)?;
+        }
+        self.close(record, &new)
+    }
+
+    fn run_passes(&self, record: &mut Record, old: Option<&Files>, new: &Files, meter: &Meter) -> anyhow::Result<()> {
+        let target = &self.target;
+        let gaps = Gaps::load(target, new, &record.new)?;
         let checkpoints =
             |record: Record| move |position| target.set_record(Some(&Record { position, ..record.clone() }));
         let mut changed = Changed::UNKNOWN;
-        if let (Phase::Pruning, Some(old)) = (record.phase, &old) {
-            let prune = Prune { old, new: &new, target, holding: target.holding()?, meter };
+        if let (Phase::Pruning, Some(old)) = (record.phase, old) {
+            let prune = Prune { old, new, target, holding: target.holding()?, meter, gaps: &gaps };
             changed = prune.run(&record.position, &mut checkpoints(record.clone()))?;
             self.advance(record, Phase::Filling)?;
         }
         if record.phase == Phase::Filling {
-            Fill::new(old.as_ref(), &new, target, meter)?
-                .run((&record.position, &changed), &mut checkpoints(record.clone()))?;
+            Fill::new(old, new, target, meter, &gaps)?.run((&record.position, &changed), &mut checkpoints(record.clone()))?;
             self.advance(record, Phase::Closing)?;
         }
-        drop(old);
-        self.close(record, &new)
+        Ok(())
     }
 
     fn close(&self, record: &Record, new: &Files) -> anyhow::Result<()> {
@@ -267,8 +314,9 @@ impl<'a> Cycle<'a> {
         let changed_at = |files: &Files| lost_and_found(files).map(|found| found.map(|attr| attr.mtime));
         ensure!(changed_at(new)? == changed_at(&target.files)?, Diverged);
         // Without a record, any snapshot that the source has left would pass for the target's state.
-        let superseded = names(self.snapshots_of(self.source_site)?).into_iter().filter(|name| *name != record.new);
-        self.source_site.delete(superseded)?;
+        let superseded = self.names_at(self.pairing.source)?.into_iter().filter(|name| *name != record.new);
+        self.pairing.source.delete(superseded)?;
+gaps::close(target, &record.new)?;
         target.remove_from_root(HOLDING)?;
         let root = Placed::existing(target.files.stat(target.files.root())?);
         attributes::copy((new, &new.stat(new.root())?), &target.files, &root)?;
@@ -284,7 +332,8 @@ impl<'a> Cycle<'a> {
     /// everything. Otherwise people may be using the target, and only they can give up what they have written.
     fn recover(&self, record: &mut Record, error: &anyhow::Error) -> anyhow::Result<()> {
         self.target.flush()?;
-        let is_stray = |name: &str| self.has_stray_lost_and_found(&self.open_snapshot(name)?);
+        let source = self.pairing.source;
+let is_stray = |name: &str| anyhow::Ok(source.has(name)? && self.has_stray_lost_and_found(&source.open(Some(name))?)?);
         if let Some(old) = &record.old
             && !(is_stray(&record.new)? && is_stray(old)?)
         {
@@ -297,19 +346,17 @@ impl<'a> Cycle<'a> {
     }
 
     /// Takes the target's snapshot. That waits for a recovery, so one more round is enough to remove its traces.
-    fn seal(&self, name: String, meter: &Meter) -> anyhow::Result<String> {
-        self.target_site.take(&name, self.options.copy)?;
+    fn seal(&self, name: String, meter: &Meter) -> anyhow::Result<(String, Option<Incomplete>)> {
+        let take = || self.pairing.target.take(&name, self.pairing.settings.copy);
+        take()?;
         if let Some(mut record) = self.reopen_if_disturbed(&name)? {
             self.complete(&mut record, meter)?;
-            self.target_site.take(&name, self.options.copy)?;
+            ensure!(record.new == name, "the source has lost its snapshot '{name}' during the cycle");
+            take()?;
         }
-        self.expire()?;
-        Ok(name)
-    }
-
-    /// Deletes the target's snapshots beyond `--keep`. A mounted one stays for now.
-    fn expire(&self) -> anyhow::Result<()> {
-        let usable = self.snapshots_of(self.target_site)?.into_iter().rev().skip_while(|row| row.copies == 0);
-        self.target_site.delete(usable.skip(self.options.keep.into()).filter(|row| !row.mounted).map(|row| row.name))
+        let lacking = gaps::report(&self.target.files)?;
+        self.pairing.finish(&name, lacking.as_ref().map(Incomplete::to_string))?;
+        self.pairing.expire()?;
+        Ok((name, lacking))
     }
 }

@@ -2,6 +2,14 @@
 //! design, and `cycle` is the place to start reading.
 
 mod attributes;
+mod claim;
+mod damage;
+mod gaps;
+mod origins;
+mod sharing;
+mod pairing;
+mod room;
+mod switch;
 mod contents;
 mod cycle;
 mod files;
@@ -18,10 +26,14 @@ mod tasks;
 
 pub use meter::Counts;
 pub use options::{Ends, Options};
-pub use status::{Failure, Status, status};
+pub use site::stored_target;
+pub use status::{Status, status};
+pub use switch::{give_back, remove, take_over};
 
 use brickfs_admin::{Door, UsageError, interrupts};
-use cycle::{Cycle, Refusal};
+use cycle::Cycle;
+use gaps::Incomplete;
+use pairing::{Refusal, SAVED_PREFIX};
 use meter::Meter;
 use serde::Serialize;
 use site::Site;
@@ -45,8 +57,8 @@ pub struct Summary {
 
 /// Receives the questions and results of a running mirror. An error from a method ends the mirror.
 pub trait Operator {
-    /// Approves that a verification overwrites a target that is not empty.
-    fn confirm_overwrite(&self) -> anyhow::Result<()>;
+    /// Approves the effect that this sentence describes.
+    fn confirm(&self, effect: &str) -> anyhow::Result<()>;
     /// A cycle has finished.
     fn finished(&self, summary: &Summary) -> anyhow::Result<()>;
     /// A cycle has failed, and the next attempt follows after `pause`.
@@ -67,21 +79,24 @@ pub fn run(door: Door, options: &Options, operator: &dyn Operator) -> anyhow::Re
 fn prepare(operator: &dyn Operator, options: &Options, door: Door) -> anyhow::Result<(Site, Site)> {
     let sites = Site::both(door, &options.ends)?;
     if options.verify {
-        Cycle::open(options, &sites)?.begin_verify(|| operator.confirm_overwrite())?;
+        let Ends { volume, target, .. } = &options.ends;
+let effect = format!("This saves '{target}' in a snapshot {SAVED_PREFIX}*, and then overwrites or deletes all that differs from '{volume}'.");
+Cycle::open(options, &sites.0, &sites.1)?.claim().overwriting(|| operator.confirm(&effect))?;
     }
     Ok(sites)
 }
 
-fn run_cycles(operator: &dyn Operator, options: &Options, sites: &(Site, Site)) -> anyhow::Result<()> {
+fn run_cycles(operator: &dyn Operator, options: &Options, (source, target): &(Site, Site)) -> anyhow::Result<()> {
     let mut retry = RETRY_MIN;
     interrupts::catch()?;
     loop {
         let started = Instant::now();
-        let result = run_cycle(options, sites);
+        let result = run_cycle(options, source, target);
         if result.is_err() && interrupts::check().is_err() {
             anyhow::bail!("interrupted: the next run continues this cycle");
         }
         status::remember(&options.ends, result.as_ref().map(|summary| summary.snapshot.as_str()));
+if let Err(error) = &result && !error.is::<Incomplete>() { pairing::note_failure(source, target, error); }
         let Some(interval) = options.every.map(Duration::from_secs) else { return operator.finished(&result?) };
         let next = match result {
             Ok(summary) => {
@@ -90,6 +105,10 @@ fn run_cycles(operator: &dyn Operator, options: &Options, sites: &(Site, Site)) 
                 started + interval
             }
             Err(error) if error.is::<Refusal>() => return Err(error),
+Err(error) if error.is::<Incomplete>() => {
+operator.retrying(&error, interval.saturating_sub(started.elapsed()));
+started + interval
+}
             Err(error) => {
                 let pause = retry.min(interval);
                 operator.retrying(&error, pause);
@@ -103,8 +122,8 @@ fn run_cycles(operator: &dyn Operator, options: &Options, sites: &(Site, Site)) 
     }
 }
 
-fn run_cycle(options: &Options, sites: &(Site, Site)) -> anyhow::Result<Summary> {
+fn run_cycle(options: &Options, source: &Site, target: &Site) -> anyhow::Result<Summary> {
     let (started, meter) = (Instant::now(), Meter::new(options.bwlimit));
-    let snapshot = Cycle::open(options, sites)?.run(&meter)?;
+    let snapshot = Cycle::open(options, source, target)?.run(&meter)?;
     Ok(Summary { snapshot, counts: meter.counts(), seconds: started.elapsed().as_secs_f64() })
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 /// The source and target of a mirror.
+#[derive(Clone)]
 pub struct Ends {
     /// The source volume.
     pub volume: String,
@@ -15,13 +16,14 @@ pub struct Ends {
 }
 
 /// How a mirror runs.
+#[derive(Clone)]
 pub struct Options {
     /// The volumes.
     pub ends: Ends,
     /// Seconds between the starts of cycles. `None` runs one cycle.
     pub every: Option<u64>,
-    /// How many of the mirror's snapshots the target keeps, 1 to 200.
-    pub keep: u8,
+    /// How many of the mirror's snapshots the target keeps, 1 to 200. `None` uses the stored number.
+    pub keep: Option<u8>,
     /// Allow snapshots that are full copies, on bricks without reflinks.
     pub copy: bool,
     /// Start by comparing all of the target with the source, and overwrite or delete what differs.

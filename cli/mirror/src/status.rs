@@ -5,22 +5,14 @@ use super::site::Site;
 use anyhow::Context as _;
 use brickfs_admin::clock::{now_ms, span};
 use brickfs_admin::{Door, notice};
-use brickfs_common::snapshot::mirror::MirrorName;
+use brickfs_common::mirror::{Failure, Mirror};
+use brickfs_common::snapshot::mirror::{MirrorName, Pair};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64;
-
-/// A failed cycle.
-#[derive(Serialize, Deserialize)]
-pub struct Failure {
-    /// Milliseconds since 1970.
-    pub at_ms: u64,
-    /// The error, with its causes.
-    pub text: String,
-}
 
 /// What this host remembers. No cycle depends on it.
 #[derive(Default, Serialize, Deserialize)]
@@ -77,7 +69,7 @@ pub struct Status {
     pub age_s: Option<u64>,
     /// The time between cycles, if the mirror repeats.
     pub interval_s: Option<u64>,
-    /// This host's last cycle, if it failed and no copy is newer.
+    /// The last cycle, if it failed and no copy is newer.
     pub last_error: Option<Failure>,
     /// Other findings, such as an overdue copy.
     pub problems: Vec<String>,
@@ -85,25 +77,35 @@ pub struct Status {
     pub healthy: bool,
 }
 
-/// The newest usable snapshot on the target. Without the source, any mirror's counts.
-fn last_copy((source, target): &(Site, Site), problems: &mut Vec<String>) -> anyhow::Result<Option<String>> {
-    let source_id =
-        source.open(None).map(|files| files.map().id).map_err(|error| problems.push(format!("{error:#}"))).ok();
-    let target_id = target.open(None)?.map().id;
-    let rows = target.snapshots(|pair| pair.has_target(target_id) && source_id.is_none_or(|id| pair.has_source(id)))?;
-    Ok(rows.into_iter().rfind(|row| row.copies > 0).map(|row| row.name))
+/// The newest good snapshot on the target, and what its cluster stores. Without the source, any mirror's counts.
+fn last_copy((source, target): &(Site, Site), problems: &mut Vec<String>) -> anyhow::Result<(Option<String>, Option<Mirror>)> {
+    let near = source.report().map_err(|error| problems.push(format!("{error:#}"))).ok();
+    let far = target.report()?;
+    let is_own = |pair: Pair| pair.has_target(far.identity) && near.as_ref().is_none_or(|it| pair.has_source(it.identity));
+    let incoming = far.mirrors.incoming.as_ref().filter(|it| is_own(it.mirror.link.pair));
+    let findings = [
+        (near.as_ref().is_some_and(|it| !it.started), "the source is stopped"),
+        (!far.started, "the target is stopped"),
+        (incoming.is_some_and(|it| !it.role.is_target()), "the target has taken over, or has ended the mirror"),
+    ];
+    problems.extend(findings.iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+    let outgoing = near.iter().flat_map(|it| &it.mirrors.outgoing).find(|it| is_own(it.link.pair));
+    let stored = incoming.map(|it| &it.mirror).or(outgoing);
+    let mut usable = target.snapshots(is_own)?.into_iter().filter(|row| row.copies > 0).map(|row| row.name);
+    Ok((usable.rfind(|name| stored.is_none_or(|it| it.last_complete.as_ref() == Some(name))), stored.cloned()))
 }
 
 fn examine(ends: &Ends, sites: &(Site, Site), max_age_s: Option<u64>) -> Status {
     let mut problems = Vec::new();
     let last = load(ends).map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default();
-    let snapshot = last_copy(sites, &mut problems).unwrap_or_else(|error| {
+    let (snapshot, stored) = last_copy(sites, &mut problems).unwrap_or_else(|error| {
         problems.push(format!("{error:#}"));
-        last.snapshot
+(last.snapshot, None)
     });
     let name = snapshot.as_deref().and_then(MirrorName::parse);
     let age_s = name.map(|name| (now_ms() / 1_000).saturating_sub(name.taken_s));
-    let interval_s = name.map(|name| name.interval_s).filter(|seconds| *seconds > 0);
+    let stored_s = stored.as_ref().map(|it| it.link.settings.interval_s);
+let interval_s = stored_s.or(name.map(|name| name.interval_s)).filter(|seconds| *seconds > 0);
     match (age_s, max_age_s.or(interval_s.map(|seconds| seconds.saturating_mul(2)))) {
         (None, _) => problems.push("there is no finished copy".to_owned()),
         (Some(age_s), Some(max_s)) if age_s > max_s => {
@@ -113,6 +115,7 @@ fn examine(ends: &Ends, sites: &(Site, Site), max_age_s: Option<u64>) -> Status 
     }
     // Another host may have finished a cycle since.
     let last_error = last.error.filter(|error| name.is_none_or(|name| name.taken_s <= error.at_ms / 1_000));
+let last_error = last_error.or(stored.and_then(|it| it.failure));
     Status { healthy: problems.is_empty() && last_error.is_none(), snapshot, age_s, interval_s, last_error, problems }
 }
 

@@ -17,10 +17,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 
-/// The extended attribute of the root that has the [`Record`].
-pub const RECORD_XATTR: &[u8] = b"trusted.brickfs-mirror";
-/// The directory in the root that holds objects between their old and their new names, each under its gfid at the source.
-pub const HOLDING: &str = ".brickfs-mirror";
+pub use brickfs_common::mirror::{HOLDING, RECORD_XATTR};
 
 /// The lock of a mirror that was killed lasts until its lease ends.
 const LOCK_PATIENCE: Duration = Duration::from_secs(25);
@@ -49,6 +46,7 @@ pub enum Phase {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Record {
     /// The source's snapshot that the target equalled before. Without one, the target itself is compared.
+    /// If it begins with `SAVED_PREFIX`, both snapshots are the target's own, and the cycle undoes its changes.
     pub old: Option<String>,
     /// The source's snapshot that the target is to equal.
     pub new: String,
@@ -66,6 +64,20 @@ pub struct Diverged;
 /// The name of a source's object in the holding directory.
 pub fn held_name(gfid: Gfid) -> Result<Name, Errno> {
     Name::new(gfid.to_string())
+}
+
+/// Whether a volume or a snapshot shows an unfinished cycle.
+pub fn has_record(files: &Files) -> FileResult<bool> {
+    let get = Fop::GetXattr { object: files.root(), name: Bytes::from_static(RECORD_XATTR) };
+    Ok(unless(&[Errno::ENODATA], files.data(get))?.is_some())
+}
+
+/// Forgets the unfinished cycle of a volume that is no target any more.
+pub fn remove_record(files: &Files) -> anyhow::Result<()> {
+    if has_record(files)? {
+        files.call(Fop::RemoveXattr { object: files.root(), name: Bytes::from_static(RECORD_XATTR) })?;
+    }
+    Ok(())
 }
 
 /// The locked target.
