@@ -6,6 +6,7 @@
 pub mod drained;
 pub mod healing;
 pub mod mirror;
+pub mod queries;
 pub mod report;
 pub mod schedule;
 pub mod serving;

@@ -10,6 +10,7 @@ use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Hello};
 use brickfs_common::ids::NodeId;
 use brickfs_common::leases::LeaseRequest;
+use brickfs_common::snapshot::queries::is_damage_query;
 use brickfs_common::writeback::Offer;
 use brickfs_set::Stop;
 use brickfs_volume::BoxFuture;
@@ -198,7 +199,7 @@ impl Runner {
     async fn run(self: &Arc<Self>, Request { mut header, fop, admitted, lease, mut reply_to }: Request) {
         let mut refusal = admitted.err().map(Stop::from);
         if let Some(access) = &reply_to.replies.access {
-            if !access.allows_file_handles() && queried_inode(&fop).is_some() {
+            if !access.allows_file_handles() && (queried_inode(&fop).is_some() || is_damage_query(&fop)) {
                 refusal = Some(Errno::EPERM.into());
             }
             refusal = refusal.or_else(|| self.caller.check_opens(&fop));

@@ -8,6 +8,7 @@
 //! | `held` | estimates the space that images take |
 //! | `reservations` | lists the space that its files had reserved |
 //! | `overwrite`, `paths` | replace the damaged blocks of a file, and find its path |
+//! | `shared` | finds the ranges of a file that are equal in two images |
 //! | `stubs` | records that it lacks files whose metadata was damaged |
 //! | `swap` | replaces a brick's contents with a restored copy |
 
@@ -17,6 +18,7 @@ pub mod held;
 pub mod overwrite;
 pub mod paths;
 pub mod reservations;
+pub mod shared;
 pub mod stubs;
 pub mod swap;
 

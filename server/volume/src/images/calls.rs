@@ -4,11 +4,12 @@ use super::ImageAt;
 use super::exports::{Chunk, Exports, Request};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
+use brickfs_common::snapshot::queries::Shared;
 use brickfs_store::checksums::frozen::{FrozenFile, Outline};
 use brickfs_store::checksums::samples::{SAMPLE_PIECES, Sample};
 use brickfs_store::checksums::{Checksums, PIECE_BYTES};
-use brickfs_store::images::census;
 use brickfs_store::images::paths::{self, Paths};
+use brickfs_store::images::{census, shared};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
@@ -39,6 +40,8 @@ pub enum Ask {
     Export(BrickId, Request),
     /// The objects from a gfid on. Since cluster version 9.
     Census(Gfid),
+    /// What a file shares with the brick's image of this number, from an offset on. A node asks only itself.
+    Shared(Gfid, u64, u64),
 }
 
 /// The answer to the `Ask` of the same name.
@@ -49,6 +52,7 @@ pub enum Reply {
     Paths(Paths),
     Export(Chunk),
     Census(census::Page),
+    Shared(Shared),
 }
 
 /// Answers for an image on this node. This waits for the disk.
@@ -64,6 +68,10 @@ pub fn answer(image: &ImageAt, ask: Ask, exports: &Exports) -> Result<Reply, Err
         }
         Ask::Export(to, request) => Reply::Export(exports.answer((&image.path(), image.set), to, request)?),
         Ask::Census(from) => Reply::Census(census::page(&image.path(), from)?),
+        Ask::Shared(gfid, number, offset) => {
+            let base = ImageAt { number, ..image.clone() };
+            Reply::Shared(shared::find(&image.path(), &base.path(), &gfid, offset)?)
+        }
         Ask::Sample(..) | Ask::Paths(..) => return Err(Errno::EINVAL),
     })
 }

@@ -11,6 +11,7 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::slots::readdir_cookie;
 use brickfs_common::leases::LeaseKey;
 use brickfs_common::name::Name;
+use brickfs_common::snapshot::queries::HAS_OMISSIONS;
 use brickfs_records::effect::Place;
 use brickfs_set::Stop;
 use brickfs_set::leases::recalls;
@@ -190,7 +191,8 @@ pub async fn read_dir(
     }
     let accessed = attr.as_ref().filter(|_| after == 0).and_then(|before| note_access(volume, ask, directory, before));
     let attr = accessed.or(attr.filter(|_| page.1));
-    Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, ..done(request) })
+    let others = if listing.has_gaps && volume.lock().options.is_snapshot { HAS_OMISSIONS } else { 0 };
+    Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, others, ..done(request) })
 }
 
 /// If a listing has moved the directory's access time, recalls the other mounts' leases and returns the new attributes.

@@ -2,7 +2,7 @@
 
 use super::finish;
 use crate::data::ranges::Span;
-use crate::data::{disks, file_io, fsync, ranges, truncation};
+use crate::data::{disks, file_io, fsync, mirror_queries, ranges, truncation};
 use crate::namespace::{attrs, file_handles, inheritance, link, listing, lookup, make, remove, rename};
 use crate::quotas::surveys;
 use crate::request::{Ask, Outcome, Progress, Ran, Request, from_reply, running, with_others};
@@ -13,6 +13,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Fop, FopReply, Making};
 use brickfs_common::quota::report::queried_object;
+use brickfs_common::snapshot::queries::{SharedQuery, is_damage_query};
 use brickfs_records::effect::Outcome as StoredResult;
 use brickfs_set::Retry;
 
@@ -29,6 +30,12 @@ pub fn execute(volume: &Volume, ask: Ask, fop: Fop) -> Progress {
         return Outcome::Waiting(Box::pin(
             async move { surveys::answer_query(&volume, ask.asker.request, object).await },
         ));
+    }
+    if let Some(query) = SharedQuery::of(&fop) {
+        return Outcome::Waiting(Box::pin(mirror_queries::shared(volume.clone(), ask, query)));
+    }
+    if is_damage_query(&fop) {
+        return Outcome::Reply(mirror_queries::damage(volume, ask));
     }
     if let Some(truncation) = truncation::long_truncation(volume, &ask, &fop) {
         let handle = volume.clone();

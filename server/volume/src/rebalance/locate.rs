@@ -9,6 +9,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::queried_inode;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
+use brickfs_common::snapshot::queries::is_damage_query;
 use brickfs_set::Stop;
 use futures::future::join_all;
 
@@ -55,7 +56,7 @@ pub fn admit(state: &mut State, header: &CallHeader, fop: &Fop) -> Result<(), St
     if header.epoch == 0 || fop.goes_to_home() && !state.is_here(first.home) {
         return Err(Stop::UNAVAILABLE);
     }
-    if is_query || !fop.goes_to_home() || first.gfid == Gfid::ROOT || !map.has_moves() {
+    if is_query || is_damage_query(fop) || !fop.goes_to_home() || first.gfid == Gfid::ROOT || !map.has_moves() {
         return Ok(());
     }
     let second = fop.objects()[1].filter(|object| matches!(fop, Fop::CopyRange { .. }) && object.home == first.home);

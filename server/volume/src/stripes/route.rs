@@ -11,6 +11,7 @@ use crate::{Ask, Volume, done};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef, WriteFlags};
+use brickfs_common::snapshot::queries::SharedQuery;
 use brickfs_common::stripes::{DISCARD_TAIL, DISCARD_ZERO_TAIL, FILE_BYTES_MAX, is_partial, piece_of};
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_records::effect::Outcome as Kept;
@@ -107,7 +108,7 @@ fn is_for_parts(fop: &Fop) -> bool {
         Fop::Write { flags, .. } => !flags.append,
         Fop::SetAttr { set, .. } => *set == SetAttr { atime: set.atime, mtime: set.mtime, ..SetAttr::default() },
         Fop::Read { .. } | Fop::Fallocate { .. } | Fop::Seek { .. } | Fop::Fsync { .. } | Fop::GetAttr { .. } => true,
-        _ => false,
+        _ => SharedQuery::of(fop).is_some(),
     }
 }
 

@@ -16,7 +16,7 @@
 
 pub mod export;
 pub mod import;
-mod sharing;
+pub(crate) mod sharing;
 
 use crate::checksums::Sum;
 use crate::limit::Limit;
