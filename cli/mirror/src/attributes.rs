@@ -6,9 +6,18 @@ use super::place::Placed;
 use super::target::RECORD_XATTR;
 use anyhow::Context as _;
 use brickfs_common::attr::{Kind, SetAttr, SetTime};
+use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
 use bytes::Bytes;
+
+/// How a file system refuses an extended attribute that it has no room or support for.
+const REFUSALS: [Errno; 4] = [Errno::ENOSPC, Errno::E2BIG, Errno::ERANGE, Errno::EOPNOTSUPP];
+
+/// The context of an error after which the copy lacks nothing but extended attributes.
+#[derive(Debug, thiserror::Error)]
+#[error("the target cannot store the extended attribute '{0}'")]
+pub struct Refused(String);
 
 /// The names of an object's extended attributes, without the mirror's own.
 fn xattr_names(files: &Files, object: ObjectRef) -> FileResult<Vec<Bytes>> {
@@ -37,10 +46,15 @@ pub fn copy((source, new): Version<'_>, target: &Files, Placed { attr: copy, is_
     for name in present.into_iter().filter(|name| !names.contains(name)) {
         target.call(Fop::RemoveXattr { object, name })?;
     }
+    let mut result = Ok(());
     for name in names {
         let value = source.data(Fop::GetXattr { object: object_of(new), name: name.clone() })?;
-        let copied = target.call(Fop::SetXattr { object, name: name.clone(), value, flags: 0 });
-        copied.with_context(|| format!("extended attribute '{}'", name.escape_ascii()))?;
+        match target.call(Fop::SetXattr { object, name: name.clone(), value, flags: 0 }) {
+            Err(error) if REFUSALS.contains(&error.errno) => {
+                result = Err(anyhow::Error::new(error).context(Refused(name.escape_ascii().to_string())));
+            }
+            copied => _ = copied.with_context(|| format!("extended attribute '{}'", name.escape_ascii()))?,
+        }
     }
-    Ok(())
+    result
 }

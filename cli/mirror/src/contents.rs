@@ -1,20 +1,23 @@
 //! Brings a file's data on the target up to date, by writing the blocks that differ and punching the holes.
 
-use super::files::{FileResult, Files, object_of, unless};
+use super::files::{FileResult, Files, catch_damage, object_of, unless};
+use super::gaps::{Aspect, Gap, Gaps};
 use super::meter::Meter;
-use anyhow::Context as _;
+use super::sharing::{Sharing, run_at};
 use brickfs_common::attr::Attr;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, PIECE_BYTES, WriteFlags};
+use brickfs_common::snapshot::queries::BLOCK_BYTES;
 use bytes::{Bytes, BytesMut};
 use rustix::fs::FallocateFlags;
 use std::ops::Range;
 
-/// The unit in which changed data travels.
-const BLOCK_BYTES: u64 = 64 << 10;
+/// The unit in which data is damaged.
+const PAGE_BYTES: u64 = 4 << 10;
 /// The most data of one step.
 const STEP_BYTES: u64 = 4 << 20;
-const SEEK_DATA: i32 = 3;
+/// The `whence` of a seek for data.
+pub const SEEK_DATA: i32 = 3;
 const SEEK_HOLE: i32 = 4;
 
 /// A file and the volume or snapshot that has it.
@@ -24,8 +27,12 @@ pub type Version<'a> = (&'a Files, &'a Attr);
 pub enum Step {
     /// The base has a hole where the new file has data.
     Copy(Range<u64>),
-    /// Both have data.
+    /// The same, but zeros are left out. A damaged file reports its holes as data, which could fill the target.
+    CopySparse(Range<u64>),
+    /// Both have data, and the base is the old snapshot.
     Compare(Range<u64>),
+    /// Both have data, and the base is the copy.
+    Verify(Range<u64>),
     /// The base has data where the new file has a hole.
     Punch(Range<u64>),
 }
@@ -33,7 +40,11 @@ pub enum Step {
 impl Step {
     /// Its first byte.
     pub fn start(&self) -> u64 {
-        let (Step::Copy(range) | Step::Compare(range) | Step::Punch(range)) = self;
+        let (Step::Copy(range)
+        | Step::CopySparse(range)
+        | Step::Compare(range)
+        | Step::Verify(range)
+        | Step::Punch(range)) = self;
         range.start
     }
 }
@@ -90,8 +101,15 @@ fn aligned(Range { start, end }: Range<u64>, unit: u64) -> impl Iterator<Item = 
 pub struct Contents<'a> {
     /// What the copy is to have.
     pub new: Version<'a>,
-    /// What the copy has, apart from blocks that are already up to date: the file in the old snapshot, or the copy itself.
-    pub base: Version<'a>,
+    /// The file in the old snapshot, which the copy equals apart from blocks that are up to date or stale. The new file is
+    /// compared with this *base*, or else with the copy itself.
+    pub old: Option<Version<'a>>,
+    /// The ranges in which the copy is the base in any case, sorted by their starts.
+    pub stale: Vec<Range<u64>>,
+    /// Takes the ranges that cannot be copied.
+    pub gaps: &'a Gaps<'a>,
+    /// The file's path, for a message.
+    pub path: String,
     /// The copy.
     pub target: Version<'a>,
     /// The cycle's progress.
@@ -99,19 +117,39 @@ pub struct Contents<'a> {
 }
 
 impl Contents<'_> {
-    /// Lists the steps from an offset on, in ascending order. A range that is a hole in both versions needs none.
+    /// Lists the steps from an offset on, in ascending order. A range that both versions share, or have as a hole, needs none.
     pub fn plan(&self, mut offset: u64, each: &mut dyn FnMut(Step) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let (mut new, mut base) = (Extent::default(), Extent::default());
+        let [mut new, mut old, mut copy] = [Extent::default(); 3];
+        let mut hides_holes = false;
+        let mut sharing = self.old.map(|old| Sharing::new(self.new, old));
         while offset < self.new.1.size {
-            for (extent, version) in [(&mut new, self.new), (&mut base, self.base)] {
-                if extent.end <= offset {
-                    *extent = extent_at(version, offset)?;
-                }
+            let (is_stale, end) = run_at(&self.stale, offset);
+            let (is_shared, run_end) =
+                sharing.as_mut().filter(|_| !is_stale).map_or(Ok((false, end)), |it| it.at(offset))?;
+            if is_shared {
+                offset = end.min(run_end);
+                continue;
             }
-            let range = offset..new.end.min(base.end).min(self.new.1.size);
+            let trusted = self.old.filter(|_| !is_stale);
+            let base = if trusted.is_some() { &mut old } else { &mut copy };
+            if new.end <= offset {
+                new = extent_at(self.new, offset)?;
+                hides_holes = new.end - offset > self.new.1.blocks.saturating_mul(512);
+            }
+            if base.end <= offset {
+                *base = extent_at(trusted.unwrap_or(self.target), offset)?;
+            }
+            let end = if new.is_data && base.is_data { end.min(run_end) } else { end };
+            let range = offset..end.min(new.end).min(base.end).min(self.new.1.size);
             offset = range.end;
             match (new.is_data, base.is_data) {
-                (true, true) => aligned(range, STEP_BYTES).map(Step::Compare).try_for_each(&mut *each)?,
+                (true, true) if trusted.is_some() => {
+                    aligned(range, STEP_BYTES).map(Step::Compare).try_for_each(&mut *each)?
+                }
+                (true, true) => aligned(range, STEP_BYTES).map(Step::Verify).try_for_each(&mut *each)?,
+                (true, false) if hides_holes => {
+                    aligned(range, STEP_BYTES).map(Step::CopySparse).try_for_each(&mut *each)?
+                }
                 (true, false) => aligned(range, STEP_BYTES).map(Step::Copy).try_for_each(&mut *each)?,
                 (false, true) => each(Step::Punch(range))?,
                 (false, false) => {}
@@ -120,27 +158,51 @@ impl Contents<'_> {
         Ok(())
     }
 
-    /// Carries out a step.
+    /// Carries out a step, and records the pieces that it cannot copy.
     pub fn apply(&self, step: Step) -> anyhow::Result<()> {
-        let pieces = |range| aligned(range, PIECE_BYTES as u64);
-        match step {
-            Step::Copy(range) => pieces(range).try_for_each(|piece| self.write(piece.start, read(self.new, piece)?)),
-            Step::Compare(range) => pieces(range).try_for_each(|piece| self.compare(piece)),
-            Step::Punch(range) => self.punch(range),
+        let is_sparse = matches!(step, Step::CopySparse(_));
+        let (range, base) = match step {
+            Step::Copy(range) | Step::CopySparse(range) => (range, None),
+            Step::Compare(range) => (range, self.old),
+            Step::Verify(range) => (range, Some(self.target)),
+            Step::Punch(range) => return self.punch(range),
+        };
+        for piece in aligned(range, PIECE_BYTES as u64) {
+            if let Err(error) = catch_damage(self.update(piece.clone(), base, is_sparse))? {
+                // Only a write of a whole page replaces a damaged one.
+                let pages = piece.start - piece.start % PAGE_BYTES..piece.end.next_multiple_of(PAGE_BYTES);
+                self.gaps.record(Gap(Aspect::Data, self.new.1.gfid, pages), &self.path, &error)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn update(&self, piece: Range<u64>, base: Option<Version<'_>>, is_sparse: bool) -> anyhow::Result<()> {
+        match (catch_damage(read(self.new, piece.clone()))?, base) {
+            (Ok(new), Some(base)) => self.compare(piece, new, base),
+            (Ok(new), None) if is_sparse && new.iter().all(|byte| *byte == 0) => Ok(()),
+            (Ok(new), None) => self.write(piece.start, new),
+            (Err(error), _) => self.salvage(piece).and(Err(error)),
         }
     }
 
-    fn compare(&self, piece: Range<u64>) -> anyhow::Result<()> {
-        let new = read(self.new, piece.clone())?;
-        let travels = if std::ptr::eq(self.base.0, self.target.0) { new.len() } else { 0 };
-        self.meter.admit(travels)?;
-        let base = match read(self.base, piece.clone()) {
-            // The copy is damaged, and writing repairs it.
-            Err(error) if travels > 0 && error.errno == Errno::EIO => {
-                return self.write(piece.start, new).context("its copy is damaged: delete that on the target");
+    /// Sends the readable pages of a damaged piece. The copy keeps what it has in the others.
+    fn salvage(&self, piece: Range<u64>) -> anyhow::Result<()> {
+        let (mut start, mut run) = (piece.start, BytesMut::new());
+        for page in aligned(piece, PAGE_BYTES) {
+            match catch_damage(read(self.new, page.clone()))? {
+                Ok(data) => run.extend_from_slice(&data),
+                Err(_) => self.write(std::mem::replace(&mut start, page.end), run.split().freeze())?,
             }
-            base => base?,
-        };
+        }
+        self.write(start, run.freeze())
+    }
+
+    fn compare(&self, piece: Range<u64>, new: Bytes, base: Version<'_>) -> anyhow::Result<()> {
+        let travels = if std::ptr::eq(base.0, self.target.0) { new.len() } else { 0 };
+        self.meter.admit(travels)?;
+        // If the damaged base is the copy, writing repairs it.
+        let Ok(base) = catch_damage(read(base, piece.clone()))? else { return self.write(piece.start, new) };
         self.meter.count(|counts| counts.received_bytes += travels as u64)?;
         let within = |block: Range<u64>| (block.start - piece.start) as usize..(block.end - piece.start) as usize;
         let mut runs: Vec<Range<usize>> = Vec::new();

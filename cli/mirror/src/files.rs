@@ -20,6 +20,8 @@ pub struct FileError {
     volume: Arc<str>,
     /// Why.
     pub errno: Errno,
+    /// Whether a replica set does not answer. Like damage, that gives `EIO`.
+    pub is_outage: bool,
 }
 
 /// The result of an operation.
@@ -30,6 +32,20 @@ pub fn unless<T>(expected: &[Errno], result: FileResult<T>) -> FileResult<Option
     match result {
         Err(error) if expected.contains(&error.errno) => Ok(None),
         other => other.map(Some),
+    }
+}
+
+/// Separates the errors that concern one object, which is damaged or exceeds a limit of the target's file system, from those
+/// that end the attempt. The latter are the outer error.
+pub fn catch_damage<T>(result: Result<T, impl Into<anyhow::Error>>) -> anyhow::Result<anyhow::Result<T>> {
+    const EUCLEAN: Errno = Errno(117);
+    const EBADMSG: Errno = Errno(74);
+    const OF_OBJECT: [Errno; 6] = [Errno::EIO, EUCLEAN, EBADMSG, Errno::EFBIG, Errno::EMLINK, Errno::ENAMETOOLONG];
+    let is_of_object = |error: &FileError| !error.is_outage && OF_OBJECT.contains(&error.errno);
+    let result: anyhow::Result<T> = result.map_err(Into::into);
+    match result {
+        Err(error) if !error.downcast_ref::<FileError>().is_some_and(is_of_object) => Err(error),
+        result => Ok(result),
     }
 }
 
@@ -82,11 +98,36 @@ impl Files {
 
     /// An error of this volume.
     pub fn error(&self, errno: Errno) -> FileError {
-        FileError { volume: self.label.clone(), errno }
+        FileError { volume: self.label.clone(), errno, is_outage: false }
+    }
+
+    /// Fails if the target's files may have moved between sets since its layout had this generation. A listing can miss those.
+    pub fn check_layout(&self, generation: u64) -> anyhow::Result<()> {
+        let map = self.map();
+        anyhow::ensure!(
+            !map.is_moving() && map.layout.generation == generation,
+            "the target cannot be compared while it is rebalanced: try again afterwards"
+        );
+        Ok(())
     }
 
     /// Runs operations at once, each on the given set or else where it belongs. The replies are in the same order.
     pub fn call_all(&self, calls: impl IntoIterator<Item = (Option<SetId>, Fop)>) -> Vec<FileResult<FopReply>> {
+        let mut replies = self.exchange(calls);
+        if replies.iter().any(|reply| reply.as_ref().is_err_and(|error| error.errno == Errno::EIO))
+            && !self.is_reachable()
+        {
+            replies.iter_mut().filter_map(|reply| reply.as_mut().err()).for_each(|error| error.is_outage = true);
+        }
+        replies
+    }
+
+    fn is_reachable(&self) -> bool {
+        let probe = Fop::ReadDir { directory: self.root(), after: u64::MAX, limit: 1, plus: false };
+        self.exchange(self.map().sets_in_use().map(|set| (Some(set), probe.clone()))).iter().all(Result::is_ok)
+    }
+
+    fn exchange(&self, calls: impl IntoIterator<Item = (Option<SetId>, Fop)>) -> Vec<FileResult<FopReply>> {
         let submit = |(set, fop): (Option<SetId>, Fop)| {
             let (sender, reply) = mpsc::channel();
             let done = Box::new(move |reply| _ = sender.send(reply));
@@ -117,7 +158,8 @@ impl Files {
             // A part of a striped file has not answered in time.
             Some(attr) if is_partial(&attr) => {
                 let attr = self.call(Fop::GetAttr { object: object_of(&attr) })?.attr;
-                attr.filter(|attr| !is_partial(attr)).ok_or_else(|| self.error(Errno::EIO))
+                let error = || FileError { is_outage: !self.is_reachable(), ..self.error(Errno::EIO) };
+                attr.filter(|attr| !is_partial(attr)).ok_or_else(error)
             }
             attr => attr.ok_or_else(|| self.error(Errno::EIO)),
         }

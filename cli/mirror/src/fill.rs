@@ -1,18 +1,21 @@
 //! The second pass of a cycle. It walks the new snapshot, and gives the target every name, block and attribute that it lacks.
 //!
 //! An ordinary cycle compares with the old snapshot, at the source. The first one and `--verify` compare with the target itself,
-//! and are the only pass then.
+//! and are the only pass then. So does any cycle where the copy is stale or damaged. What cannot be copied becomes a gap.
 
-use super::attributes;
+use super::attributes::{self, Refused};
 use super::contents::{Contents, Step};
-use super::files::{Files, object_of};
+use super::damage::Damage;
+use super::files::{Files, catch_damage, object_of};
+use super::gaps::{ALL, Aspect, Gap, Gaps, NONE, is_reserved};
 use super::listing::{Entry, Listing, is_same_version, next_of_both};
 use super::meter::Meter;
+use super::origins::Origins;
 use super::place::{Origin, Placed, Placer, is_linked};
 use super::prune::Changed;
-use super::target::{HOLDING, Target};
+use super::target::Target;
 use super::tasks::{self, Node, Pass, Position, Tasks, lock};
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, anyhow};
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
@@ -29,14 +32,23 @@ const LINKED_MAX: usize = 800_000;
 pub struct Item {
     /// `None` for a name that only the target has.
     origin: Option<Origin>,
+    cookie: u64,
+    /// Whether an attempt to place it has failed.
+    is_unplaced: AtomicBool,
     /// Whether its contents and attributes are updated through this name.
     updates: AtomicBool,
     placed: Mutex<Option<Arc<Placed>>>,
 }
 
 impl Item {
-    fn new(origin: Option<Origin>, updates: bool) -> Item {
-        Item { origin, updates: AtomicBool::new(updates), placed: Mutex::default() }
+    fn new(cookie: u64, origin: Option<Origin>, updates: bool) -> Item {
+        Item {
+            origin,
+            cookie,
+            is_unplaced: AtomicBool::new(false),
+            updates: AtomicBool::new(updates),
+            placed: Mutex::default(),
+        }
     }
 }
 
@@ -47,6 +59,8 @@ pub struct Fill<'a> {
     new: &'a Files,
     target: &'a Target,
     placer: Placer<'a>,
+    gaps: &'a Gaps<'a>,
+    damage: Damage,
     meter: &'a Meter,
     /// The target's layout when the pass began.
     generation: u64,
@@ -82,9 +96,10 @@ impl<'a> Fill<'a> {
         new: &'a Files,
         target: &'a Target,
         meter: &'a Meter,
+        gaps: &'a Gaps<'a>,
     ) -> anyhow::Result<Fill<'a>> {
-        let (placer, generation) = (Placer::new(new, target)?, target.files.map().layout.generation);
-        Ok(Fill { old, new, target, placer, meter, generation })
+        let (placer, generation) = (Placer::new(new, target, old.is_some())?, target.files.map().layout.generation);
+        Ok(Fill { old, new, target, placer, gaps, damage: Damage::ask(&target.files)?, meter, generation })
     }
 
     /// Runs the pass from a position. It leaves the root's attributes alone.
@@ -93,7 +108,9 @@ impl<'a> Fill<'a> {
         (from, changed): (&Position, &Changed),
         checkpoint: &mut dyn FnMut(Position) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let root = Node::root(self.new.stat(self.new.root())?, Item::new(None, false));
+        let root = Node::root(self.new.stat(self.new.root())?, Item::new(0, None, false));
+        let unknown = Changed::UNKNOWN;
+        let changed = if self.gaps.has_stale() || !self.damage.is_empty() { &unknown } else { changed };
         let before = self.old.unwrap_or(&self.target.files).root();
         let walk = |tasks: &Tasks<'_, Self>| {
             self.walk(&mut Walk { tasks, changed, linked: HashMap::new() }, &root, Some(before), from).map(drop)
@@ -109,62 +126,104 @@ impl<'a> Fill<'a> {
         before: Option<ObjectRef>,
         from: &Position,
     ) -> anyhow::Result<bool> {
-        if before.is_some() && !walk.changed.may_contain(directory.attr.gfid) {
+        catch_damage(self.compare(walk, directory, before, from))?.or_else(|error| {
+            self.gaps.record(Gap(Aspect::Names, directory.attr.gfid, ALL), &directory.path(), &error).map(|()| true)
+        })
+    }
+
+    fn compare(
+        &self,
+        walk: &mut Walk<'_, 'a>,
+        directory: &Arc<Node<Item>>,
+        mut before: Option<ObjectRef>,
+        from: &Position,
+    ) -> anyhow::Result<bool> {
+        let gfid = directory.attr.gfid;
+        let mut old = self.old.filter(|_| !matches!(directory.item.origin, Some(Origin::Listed(_))));
+        if old.is_some() && before.is_some() && !walk.changed.may_contain(gfid) {
             return Ok(false);
         }
-        let compared = self.old.unwrap_or(&self.target.files);
+        let is_stale = old.is_some() && self.gaps.is_stale(&Gap(Aspect::Names, gfid, NONE));
+        if is_stale && self.gaps.is_stale(&Gap(Aspect::Names, gfid, ALL)) {
+            (old, before) = (None, Some(self.parent_of(directory)?));
+        } else if is_stale {
+            self.remove_leftovers(directory)?;
+        }
+        let compared = old.unwrap_or(&self.target.files);
         let mut before = before.map(|before| Listing::new(compared, before, from.first_cookie()));
         let mut after = Some(Listing::new(self.new, object_of(&directory.attr), from.first_cookie()));
-        let mut differs = from.first_cookie() > 0;
+        let mut differs = is_stale || from.first_cookie() > 0;
         loop {
             let entry = next_of_both(&mut before, &mut after).with_context(|| directory.path())?;
-            if self.old.is_none() && before.is_some() {
-                self.check_layout()?;
+            if old.is_none() && before.is_some() {
+                self.target.files.check_layout(self.generation)?;
+            }
+            if after.as_ref().is_some_and(Listing::has_omissions) {
+                let error = anyhow!("a file in it has damaged metadata: see 'brickctl volume status' at the source");
+                self.gaps.record(Gap(Aspect::Names, gfid, NONE), &directory.path(), &error)?;
             }
             let Some(entry) = entry else { return Ok(differs) };
             self.meter.count(|counts| counts.examined += 1)?;
             differs |= entry.before.as_ref().map(|attr| attr.gfid) != entry.after.as_ref().map(|attr| attr.gfid);
-            if directory.place.is_some() || entry.name.as_bytes() != HOLDING.as_bytes() {
-                self.visit(walk, directory, entry, from)?;
+            let gap = Gap::entry(gfid, entry.cookie);
+            if !is_reserved(directory.place.is_none(), &entry.name)
+                && let Err(error) = catch_damage(self.visit(walk, directory, (old, entry), from))?
+            {
+                self.gaps.record(gap, &directory.path(), &error)?;
             }
         }
     }
 
-    /// A listing of the target can miss a name that moves between sets.
-    fn check_layout(&self) -> anyhow::Result<()> {
-        let map = self.target.files.map();
-        ensure!(
-            !map.is_moving() && map.layout.generation == self.generation,
-            "the target cannot be compared while it is rebalanced: try again afterwards"
-        );
-        Ok(())
+    /// Removes the names that only the copy of a directory has. The old snapshot does not show those that are stale.
+    fn remove_leftovers(&self, directory: &Node<Item>) -> anyhow::Result<()> {
+        let copy = self.parent_of(directory)?;
+        let mut before = Some(Listing::new(&self.target.files, copy, 0));
+        let mut after = Some(Listing::new(self.new, object_of(&directory.attr), 0));
+        loop {
+            let entry = next_of_both(&mut before, &mut after)?;
+            self.target.files.check_layout(self.generation)?;
+            let Some(Entry { cookie, name, before: found, after: new, damage, .. }) = entry else { return Ok(()) };
+            self.meter.count(|counts| counts.examined += 1)?;
+            let result = match (found, new, damage) {
+                (_, _, Some(error)) => Err(error),
+                (Some(extra), None, None) if !is_reserved(directory.place.is_none(), &name) => {
+                    self.target.remove(copy, &name, &extra).with_context(|| format!("entry '{name}'"))
+                }
+                _ => Ok(()),
+            };
+            if let Err(error) = catch_damage(result)? {
+                self.gaps.record(Gap::entry(directory.attr.gfid, cookie), &directory.path(), &error)?;
+            }
+        }
     }
 
+    /// `old` is the snapshot that the entry was compared with, unless that was the target.
     fn visit(
         &self,
         walk: &mut Walk<'_, 'a>,
         parent: &Arc<Node<Item>>,
-        entry: Entry,
+        (old, mut entry): (Option<&Files>, Entry),
         from: &Position,
     ) -> anyhow::Result<()> {
-        let Entry { cookie, name, before, after } = entry;
-        let Some(new) = after else {
-            let Some(extra) = before.filter(|_| self.old.is_none()) else { return Ok(()) };
-            return walk.tasks.finish(parent.child((cookie, name), extra, Item::new(None, false))?);
+        if let Some(error) = entry.damage.take() {
+            return Err(error);
+        }
+        let (cookie, name) = (entry.cookie, entry.name.clone());
+        let Some(new) = entry.after.take() else {
+            let Some(extra) = entry.before.filter(|_| old.is_none()) else { return Ok(()) };
+            return walk.tasks.finish(parent.child((cookie, name), extra, Item::new(cookie, None, false))?);
         };
-        let origin = match (self.old, before) {
-            (None, before) => Origin::Listed(before),
-            (Some(_), Some(old)) if old.gfid == new.gfid => Origin::Kept(old),
-            (Some(old), _) => {
-                let found = old.find(object_of(&new)).with_context(|| format!("'{name}' in {}", parent.path()))?;
-                found.map_or(Origin::Created, Origin::Moved)
-            }
+        let origin = match old {
+            None => Origin::Listed(entry.before),
+            Some(old) => Origins { old, target: &self.target.files, holding: self.placer.holding(), gaps: self.gaps }
+                .find(parent.attr.gfid, &entry, &new, || self.parent_of(parent))
+                .with_context(|| format!("'{name}' in {}", parent.path()))?,
         };
-        let is_same = origin.old().is_some_and(|old| is_same_version(old, &new));
+        let is_same = self.is_up_to_date(&origin, &new) && !self.damage.may_affect(&new);
         let (is_settled, from) = (is_same && matches!(origin, Origin::Kept(_)), from.within(cookie, &new));
         if new.kind == Kind::Directory {
             let before = origin.directory();
-            let node = parent.child((cookie, name), new, Item::new(Some(origin), false))?;
+            let node = parent.child((cookie, name), new, Item::new(cookie, Some(origin), false))?;
             if !self.walk(walk, &node, before, &from)? && is_settled {
                 return Ok(());
             }
@@ -174,12 +233,37 @@ impl<'a> Fill<'a> {
         if is_settled {
             return Ok(());
         }
-        let updates = !is_same && walk.is_first_name(&new);
-        let node = parent.child((cookie, name), new, Item::new(Some(origin), updates))?;
-        if updates && node.attr.kind == Kind::File && from.offset() < node.attr.size {
-            self.submit_contents(walk.tasks, &node, from.offset()).with_context(|| node.path())?;
+        // Next to stale names, the names of one file may lead to different copies.
+        let updates = !is_same && (walk.is_first_name(&new) || self.gaps.has_stale_names());
+        // The copy under a stale name may be replaced, although an earlier attempt has written a part of it.
+        let offset = if self.old.is_some() && matches!(origin, Origin::Listed(_)) { 0 } else { from.offset() };
+        let node = parent.child((cookie, name), new, Item::new(cookie, Some(origin), updates))?;
+        if updates && node.attr.kind == Kind::File && offset < node.attr.size {
+            self.or_record(&node, self.submit_contents(walk.tasks, &node, offset)).with_context(|| node.path())?;
         }
         walk.tasks.finish(node)
+    }
+
+    fn is_up_to_date(&self, origin: &Origin, new: &Attr) -> bool {
+        origin.old().is_some_and(|old| is_same_version(old, new))
+            && !self.gaps.is_stale(&Gap(Aspect::Data, new.gfid, NONE))
+    }
+
+    /// Turns an error that concerns only this node into a gap.
+    fn or_record(&self, node: &Node<Item>, result: anyhow::Result<()>) -> anyhow::Result<()> {
+        if let Some(error) = result.as_ref().err().filter(|error| error.is::<Refused>()) {
+            return self.gaps.record(Gap(Aspect::Data, node.attr.gfid, NONE), &node.path(), error);
+        }
+        let Err(error) = catch_damage(result)? else { return Ok(()) };
+        // The file's other names have left the update to this one.
+        if is_linked(&node.attr) && node.item.updates.load(Ordering::Relaxed) {
+            self.gaps.record(Gap(Aspect::Data, node.attr.gfid, ALL), &node.path(), &error)?;
+        }
+        // One gap covers everything below a directory that cannot be placed.
+        let mut upwards = std::iter::successors(Some(node), |node| node.place.as_ref().map(|(parent, _)| &**parent));
+        let failed = upwards.find(|node| node.item.is_unplaced.load(Ordering::Relaxed)).unwrap_or(node);
+        let Some((parent, _)) = &failed.place else { return Err(error) };
+        self.gaps.record(Gap::entry(parent.attr.gfid, failed.item.cookie), &failed.path(), &error)
     }
 
     fn submit_contents(&self, tasks: &Tasks<'_, Self>, node: &Arc<Node<Item>>, offset: u64) -> anyhow::Result<()> {
@@ -193,7 +277,18 @@ impl<'a> Fill<'a> {
     fn contents<'b>(&'b self, node: &'b Node<Item>, placed: &'b Placed) -> Contents<'b> {
         let old = self.old.zip(node.item.origin.as_ref().and_then(Origin::old));
         let target = (&self.target.files, &placed.attr);
-        Contents { new: (self.new, &node.attr), base: old.unwrap_or(target), target, meter: self.meter }
+        let mut stale = self.gaps.stale_data(node.attr.gfid);
+        stale.extend_from_slice(self.damage.of(&placed.attr));
+        stale.sort_by_key(|range| range.start);
+        Contents {
+            new: (self.new, &node.attr),
+            old,
+            stale,
+            gaps: self.gaps,
+            path: node.path(),
+            target,
+            meter: self.meter,
+        }
     }
 
     fn parent_of(&self, parent: &Node<Item>) -> anyhow::Result<ObjectRef> {
@@ -208,7 +303,12 @@ impl<'a> Fill<'a> {
         }
         let ((parent, name), origin) =
             node.place.as_ref().zip(node.item.origin.as_ref()).context("nothing to place")?;
-        let placed = self.placer.place((self.parent_of(parent)?, name), &node.attr, origin)?;
+        let placed = self.placer.place((self.parent_of(parent)?, name), &node.attr, origin);
+        let placed = placed.inspect_err(|_| node.item.is_unplaced.store(true, Ordering::Relaxed))?;
+        // The repair clears the target's mark and moves the mtime, which a later attempt may have to set back.
+        if !self.damage.of(&placed.attr).is_empty() {
+            self.gaps.mark_stale(Gap(Aspect::Data, node.attr.gfid, NONE))?;
+        }
         // The threads write a large file in any order.
         if node.attr.size > WHOLE_BYTES_MAX
             && placed.attr.size < node.attr.size
@@ -219,14 +319,8 @@ impl<'a> Fill<'a> {
         }
         Ok(known.insert(Arc::new(placed)).clone())
     }
-}
 
-impl Pass for Fill<'_> {
-    type Item = Item;
-    /// `None` stands for all of a small file.
-    type Part = Option<Step>;
-
-    fn work(&self, node: &Node<Item>, part: Option<Step>) -> anyhow::Result<()> {
+    fn copy_part(&self, node: &Node<Item>, part: Option<Step>) -> anyhow::Result<()> {
         let placed = self.place(node)?;
         let contents = self.contents(node, &placed);
         match part {
@@ -235,15 +329,36 @@ impl Pass for Fill<'_> {
         }
     }
 
-    fn finish(&self, node: &Node<Item>) -> anyhow::Result<()> {
+    fn complete(&self, node: &Node<Item>) -> anyhow::Result<()> {
         let Some((parent, name)) = &node.place else { return Ok(()) };
         let updates = node.item.updates.load(Ordering::Relaxed);
         match &node.item.origin {
             None => self.target.remove(self.parent_of(parent)?, name, &node.attr)?,
             Some(Origin::Kept(_)) if !updates => return Ok(()),
             Some(_) if !updates => drop(self.place(node)?),
-            Some(_) => attributes::copy((self.new, &node.attr), &self.target.files, &*self.place(node)?)?,
+            Some(origin) => {
+                let placed = self.place(node)?;
+                // It merely has the size of a damaged file.
+                if node.attr.kind == Kind::File && self.is_up_to_date(origin, &node.attr) {
+                    return Ok(());
+                }
+                attributes::copy((self.new, &node.attr), &self.target.files, &placed)?;
+            }
         }
         self.meter.count(|counts| counts.changes += 1)
+    }
+}
+
+impl Pass for Fill<'_> {
+    type Item = Item;
+    /// `None` stands for all of a small file.
+    type Part = Option<Step>;
+
+    fn work(&self, node: &Node<Item>, part: Option<Step>) -> anyhow::Result<()> {
+        self.or_record(node, self.copy_part(node, part))
+    }
+
+    fn finish(&self, node: &Node<Item>) -> anyhow::Result<()> {
+        self.or_record(node, self.complete(node))
     }
 }

@@ -1,13 +1,14 @@
 //! Lists directories in the order of their cookies. That order depends only on the names, so two directories can be compared
 //! page by page, whatever their size.
 
-use super::files::{FileResult, Files};
+use super::files::{FileResult, Files, catch_damage};
 use anyhow::Context as _;
 use brickfs_common::attr::Attr;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, Fop, ObjectRef};
 use brickfs_common::ids::SetId;
 use brickfs_common::name::Name;
+use brickfs_common::snapshot::queries::HAS_OMISSIONS;
 use brickfs_common::stripes::is_partial;
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -29,13 +30,19 @@ pub struct Listing<'a> {
     files: &'a Files,
     directory: ObjectRef,
     sources: Vec<Source>,
+    has_omissions: bool,
 }
 
 impl<'a> Listing<'a> {
     /// Starts at the first name whose cookie is at least `from`.
     pub fn new(files: &'a Files, directory: ObjectRef, from: u64) -> Listing<'a> {
         let source = |set| Source { set, entries: VecDeque::new(), after: Some(from.saturating_sub(1)) };
-        Listing { files, directory, sources: files.map().sets_in_use().map(source).collect() }
+        Listing { files, directory, sources: files.map().sets_in_use().map(source).collect(), has_omissions: false }
+    }
+
+    /// Whether the pages so far have left out a name whose metadata is damaged. Only a snapshot tells.
+    pub fn has_omissions(&self) -> bool {
+        self.has_omissions
     }
 
     /// The cookie and name of the next entry.
@@ -51,7 +58,9 @@ impl<'a> Listing<'a> {
             let page = |after: Option<u64>| Fop::ReadDir { directory, after: after.unwrap_or(0), limit, plus: true };
             let replies = self.files.call_all(dry.iter().map(|source| (Some(source.set), page(source.after))));
             for (source, reply) in dry.into_iter().zip(replies) {
-                match reply?.result {
+                let reply = reply?;
+                self.has_omissions |= reply.others == HAS_OMISSIONS;
+                match reply.result {
                     Ok(Answer::Entries { entries, end }) if end || !entries.is_empty() => {
                         source.after = entries.last().map(|entry| entry.cookie).filter(|_| !end);
                         source.entries = entries.into();
@@ -94,6 +103,10 @@ pub struct Entry {
     pub before: Option<Attr>,
     /// What it is in the new snapshot.
     pub after: Option<Attr>,
+    /// Whether `before` is missing because it cannot be read.
+    pub is_before_damaged: bool,
+    /// The error, if `after` is missing for that reason.
+    pub damage: Option<anyhow::Error>,
 }
 
 /// The next name of two directories. A directory that does not exist counts as empty.
@@ -112,14 +125,18 @@ pub fn next_of_both(
         let attr = listing.as_mut().filter(|_| is_there).map(|listing| listing.take(&name)).transpose();
         attr.with_context(|| format!("entry '{name}'"))
     };
-    // A listing leaves out a name whose metadata is damaged. Its lookup fails, so its good copy is not taken for deleted.
-    if let Some(Listing { files, directory, .. }) = after.as_ref().filter(|_| order.is_lt()) {
-        let found =
-            files.lookup(*directory, &name).and_then(|found| found.map_or(Ok(()), |_| Err(files.error(Errno::EIO))));
-        found.with_context(|| format!("entry '{name}'"))?;
-    }
-    let (before, after) = (take(before, order.is_le())?, take(after, order.is_ge())?);
-    Ok(Some(Entry { cookie, name: name.unshared(), before, after }))
+    let before = catch_damage(take(before, order.is_le()))?;
+    let after = match after.as_ref().filter(|_| order.is_lt()).map(|listing| (listing.files, listing.directory)) {
+        // A listing leaves out a name whose metadata is damaged. Its lookup fails, so its good copy is not taken for deleted.
+        Some((files, directory)) => files
+            .lookup(directory, &name)
+            .and_then(|found| found.map_or(Ok(None), |_| Err(files.error(Errno::EIO))))
+            .with_context(|| format!("entry '{name}'")),
+        None => take(after, order.is_ge()),
+    };
+    let (after, damage) = catch_damage(after)?.map_or_else(|error| (None, Some(error)), |attr| (attr, None));
+    let is_before_damaged = before.is_err();
+    Ok(Some(Entry { cookie, name: name.unshared(), before: before.ok().flatten(), after, is_before_damaged, damage }))
 }
 
 /// Whether an object is unchanged between two snapshots. Every change of data or extended attributes moves the ctime.

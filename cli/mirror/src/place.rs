@@ -1,6 +1,7 @@
 //! Makes one name on the target mean the right object: an existing one, one from the holding directory, or a new, empty one.
 
-use super::files::{Files, object_of, unless};
+use super::contents::SEEK_DATA;
+use super::files::{Files, catch_damage, object_of, unless};
 use super::target::{Diverged, Target, held_name};
 use super::tasks::lock;
 use anyhow::ensure;
@@ -20,7 +21,7 @@ pub enum Origin {
     Moved(Attr),
     /// The old snapshot lacks it.
     Created,
-    /// There is no old snapshot. This is what the target has under the name.
+    /// There is no old snapshot, or the name is stale. This is what the target has under the name.
     Listed(Option<Attr>),
 }
 
@@ -68,14 +69,27 @@ pub struct Placer<'a> {
     source: &'a Files,
     target: &'a Target,
     holding: ObjectRef,
+    /// Whether the cycle has an old snapshot, so that only stale names are adopted.
+    has_old: bool,
     /// The names of one file take turns to choose its copy. No other lock is taken under these.
     turns: [Mutex<()>; LOCKS],
 }
 
 impl<'a> Placer<'a> {
     /// `source` is the new snapshot.
-    pub fn new(source: &'a Files, target: &'a Target) -> anyhow::Result<Placer<'a>> {
-        Ok(Placer { source, target, holding: target.holding()?, turns: std::array::from_fn(|_| Mutex::default()) })
+    pub fn new(source: &'a Files, target: &'a Target, has_old: bool) -> anyhow::Result<Placer<'a>> {
+        Ok(Placer {
+            source,
+            target,
+            holding: target.holding()?,
+            has_old,
+            turns: std::array::from_fn(|_| Mutex::default()),
+        })
+    }
+
+    /// The holding directory.
+    pub fn holding(&self) -> ObjectRef {
+        self.holding
     }
 
     /// Gives a copy of `new` this place. An earlier attempt may have done any part of that.
@@ -127,6 +141,11 @@ impl<'a> Placer<'a> {
         let text = |files: &Files, attr| files.data(Fop::ReadLink { object: object_of(attr) });
         Ok(match new.kind {
             kind if kind != found.kind => false,
+            // The name may be stale because the copy cannot be opened.
+            Kind::File if self.has_old => {
+                let seek = Fop::Seek { object: object_of(found), offset: 0, whence: SEEK_DATA };
+                catch_damage(unless(&[Errno::ENXIO], self.target.files.call(seek)))?.is_ok()
+            }
             Kind::File | Kind::Directory => true,
             Kind::Symlink => text(self.source, new)? == text(&self.target.files, found)?,
             _ => found.rdev == new.rdev,
@@ -141,7 +160,8 @@ impl<'a> Placer<'a> {
         };
         let remove = || found.map_or(Ok(()), |found| self.target.remove(place.0, place.1, found));
         if is_linked(new) {
-            let placed = self.hold(new, fitting)?;
+            // A stale name may still be a link to the copy of another file, which this cycle does not visit.
+            let placed = self.hold(new, fitting.filter(|_| !self.has_old))?;
             if found.is_none_or(|found| found.gfid != placed.attr.gfid) {
                 remove()?;
                 self.link(&placed.attr, place)?;

@@ -2,8 +2,11 @@
 //! another object. An object that lives on elsewhere goes to the holding directory, a directory with all that stays in it.
 //!
 //! The pass adds no name to the tree. When it is repeated, a name that still exists therefore means the old object.
+//!
+//! It leaves stale names to the second pass, and marks a name as stale if damage keeps it from dealing with it.
 
-use super::files::{Files, object_of, unless};
+use super::files::{Files, catch_damage, object_of, unless};
+use super::gaps::{ALL, Aspect, Gap, Gaps, NONE, is_reserved};
 use super::listing::{Entry, Listing, is_same_version, next_of_both};
 use super::meter::Meter;
 use super::target::{Diverged, Target, held_name};
@@ -50,6 +53,7 @@ enum Fate {
 /// A name of the old snapshot.
 pub struct Item {
     fate: Fate,
+    cookie: u64,
     /// A directory's copy on the target, once it has been looked up. It is gone if an earlier attempt has removed it.
     copy: Mutex<Option<Option<ObjectRef>>>,
 }
@@ -66,6 +70,8 @@ pub struct Prune<'a> {
     pub holding: ObjectRef,
     /// The cycle's progress.
     pub meter: &'a Meter,
+    /// What is stale.
+    pub gaps: &'a Gaps<'a>,
 }
 
 impl Prune<'_> {
@@ -75,8 +81,24 @@ impl Prune<'_> {
         from: &Position,
         checkpoint: &mut dyn FnMut(Position) -> anyhow::Result<()>,
     ) -> anyhow::Result<Changed> {
+        if !self.gaps.has_stale_names() {
+            let changed = self.run_from(from, checkpoint)?;
+            if !self.gaps.has_stale_names() {
+                return Ok(changed);
+            }
+        }
+        // A stale name may be a link to any file, so all that have several names must be held.
+        self.run_from(&Position::default(), checkpoint)
+    }
+
+    fn run_from(
+        &self,
+        from: &Position,
+        checkpoint: &mut dyn FnMut(Position) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Changed> {
         let mut changed = if *from == Position::default() { Changed(Some(HashSet::new())) } else { Changed::UNKNOWN };
-        let root = Node::root(self.old.stat(self.old.root())?, Item { fate: Fate::Stays, copy: Mutex::default() });
+        let root =
+            Node::root(self.old.stat(self.old.root())?, Item { fate: Fate::Stays, cookie: 0, copy: Mutex::default() });
         let walk =
             |tasks: &Tasks<'_, Self>| self.walk(tasks, &root, Some(self.new.root()), from, &mut changed).map(drop);
         tasks::run(self, walk, checkpoint)?;
@@ -94,10 +116,27 @@ impl Prune<'_> {
     ) -> anyhow::Result<bool> {
         let mut before = Some(Listing::new(self.old, object_of(&directory.attr), from.first_cookie()));
         let mut after = new.map(|new| Listing::new(self.new, new, from.first_cookie()));
-        let mut differs = false;
-        while let Some(entry) = next_of_both(&mut before, &mut after).with_context(|| directory.path())? {
+        let (gfid, mut differs) = (directory.attr.gfid, false);
+        loop {
+            let Ok(entry) = catch_damage(next_of_both(&mut before, &mut after)).with_context(|| directory.path())?
+            else {
+                return self.gaps.mark_stale(Gap(Aspect::Names, gfid, ALL)).map(|()| true);
+            };
+            if before.as_ref().is_some_and(Listing::has_omissions) {
+                self.gaps.mark_stale(Gap(Aspect::Names, gfid, NONE))?;
+            }
+            differs |= after.as_ref().is_some_and(Listing::has_omissions);
+            let Some(entry) = entry else { break };
             self.meter.count(|counts| counts.examined += 1)?;
-            let Entry { cookie, name, before: Some(old), after } = entry else {
+            if entry.is_before_damaged || entry.damage.is_some() {
+                self.gaps.mark_stale(Gap::entry(gfid, entry.cookie))?;
+            }
+            if self.gaps.is_stale(&Gap::entry(gfid, entry.cookie))
+                || is_reserved(directory.place.is_none(), &entry.name)
+            {
+                continue;
+            }
+            let Entry { cookie, name, before: Some(old), after, .. } = entry else {
                 differs = true;
                 continue;
             };
@@ -106,15 +145,18 @@ impl Prune<'_> {
             differs |= !is_same;
             let (fate, new) = match kept {
                 Some(new) if is_directory => (Fate::Stays, Some(new)),
-                Some(new) if !is_same && new.nlink > 1 => (Fate::Linked, None),
+                Some(new) if new.nlink > 1 && (!is_same || self.gaps.has_stale_names()) => (Fate::Linked, None),
                 Some(_) => continue,
                 None => {
-                    let found =
-                        self.new.find(object_of(&old)).with_context(|| format!("'{name}' in {}", directory.path()))?;
+                    let found = catch_damage(self.new.find(object_of(&old)));
+                    let Ok(found) = found.with_context(|| format!("'{name}' in {}", directory.path()))? else {
+                        self.gaps.mark_stale(Gap::entry(gfid, cookie))?;
+                        continue;
+                    };
                     (if found.is_some() { Fate::Moves } else { Fate::Deleted }, found)
                 }
             };
-            let node = directory.child((cookie, name), old, Item { fate, copy: Mutex::default() })?;
+            let node = directory.child((cookie, name), old, Item { fate, cookie, copy: Mutex::default() })?;
             if is_directory {
                 differs |=
                     self.walk(tasks, &node, new.as_ref().map(object_of), &from.within(cookie, &node.attr), changed)?;
@@ -144,17 +186,8 @@ impl Prune<'_> {
         ensure!(found.as_ref().map_or(node.item.fate == Fate::Deleted, |attr| attr.kind == Kind::Directory), Diverged);
         Ok(*known.insert(found.as_ref().map(object_of)))
     }
-}
 
-impl Pass for Prune<'_> {
-    type Item = Item;
-    type Part = Infallible;
-
-    fn work(&self, _: &Node<Item>, part: Infallible) -> anyhow::Result<()> {
-        match part {}
-    }
-
-    fn finish(&self, node: &Node<Item>) -> anyhow::Result<()> {
+    fn take_away(&self, node: &Node<Item>) -> anyhow::Result<()> {
         let Some((parent, name)) = node.place.as_ref().filter(|_| node.item.fate != Fate::Stays) else { return Ok(()) };
         let Some(parent) = self.copy_of(parent)? else { return Ok(()) };
         let (files, held) = (&self.target.files, held_name(node.attr.gfid)?);
@@ -170,9 +203,31 @@ impl Pass for Prune<'_> {
                     files.unlink(parent, name)?;
                 }
             }
+            // Stale names may be left in it.
+            Fate::Deleted if node.attr.kind == Kind::Directory && self.gaps.has_stale_names() => {
+                if let Some(copy) = files.lookup(parent, name)? {
+                    self.target.remove(parent, name, &copy)?;
+                }
+            }
             Fate::Deleted if node.attr.kind == Kind::Directory => ensure!(files.rmdir(parent, name)?, Diverged),
             Fate::Deleted => files.unlink(parent, name)?,
         }
         self.meter.count(|counts| counts.changes += u64::from(node.item.fate == Fate::Deleted))
+    }
+}
+
+impl Pass for Prune<'_> {
+    type Item = Item;
+    type Part = Infallible;
+
+    fn work(&self, _: &Node<Item>, part: Infallible) -> anyhow::Result<()> {
+        match part {}
+    }
+
+    fn finish(&self, node: &Node<Item>) -> anyhow::Result<()> {
+        match (catch_damage(self.take_away(node))?, &node.place) {
+            (Err(_), Some((parent, _))) => self.gaps.mark_stale(Gap::entry(parent.attr.gfid, node.item.cookie)),
+            (result, _) => result,
+        }
     }
 }

@@ -1,8 +1,10 @@
 //! `brickctl mirror` between two real clusters.
 
+mod bad_files;
 mod changes;
 mod faults;
 mod link;
+mod reads;
 mod safety;
 mod sites;
 mod traffic;
