@@ -6,7 +6,9 @@
 
 use super::{PeerAccess, Rule, Verdict};
 use crate::admission::queued_room::{allow_overdraft, leave_room};
-use crate::admission::space::{OBJECT_BYTES, can_afford, check_records, check_space, count_growth, wait_for_inodes};
+use crate::admission::space::{
+    OBJECT_BYTES, can_afford, capacity, check_records, check_space, count_growth, wait_for_inodes,
+};
 use crate::commit::Change;
 use crate::replication::disks;
 use crate::{SetEngine, Stop};
@@ -17,6 +19,9 @@ use brickfs_common::name::RESERVED_XATTR_PREFIX;
 use brickfs_records::effect::{Item, Step};
 use brickfs_replication::space::Growth;
 use brickfs_store::files::{Allocation, Blocks};
+
+/// A mirror's bookkeeping is one attribute and one directory, so it may use the reserve down to this.
+const MIRROR_RECORD_BYTES: u64 = 1 << 20;
 
 pub struct FreeSpace;
 
@@ -42,7 +47,8 @@ impl Rule for FreeSpace {
                 continue;
             };
             let fits = fits_in_place(set, step)?
-                || (is_mirror_record(step) || allow_overdraft(set, change)) && can_afford(set, growth)?;
+                || is_mirror_record(step) && capacity(set)?.available_bytes > MIRROR_RECORD_BYTES
+                || allow_overdraft(set, change) && can_afford(set, growth)?;
             if !fits {
                 return Err(full.into());
             }
