@@ -27,7 +27,9 @@ impl Claim<'_> {
         let ends_return = near.mirrors.role() == Some(Role::Claimed) && self.pairing.is_protected();
         ensure!(
             ends_return || !near.mirrors.is_target_of(pair.reversed()),
-            Refusal("the source is a mirror of the target: finish 'brickctl mirror return', or take it over".to_owned())
+            Refusal(
+                "the source is a mirror of the target: finish 'brickctl mirror return', or take it over".to_owned()
+            )
         );
         self.check_quotas()?;
         match &far.mirrors.incoming {
@@ -35,7 +37,9 @@ impl Claim<'_> {
                 own.saved.as_deref().filter(|_| own.role == Role::Claimed).map_or(Ok(()), |saved| self.save(saved))
             }
             Some(other) if other.role == Role::TakenOver => {
-                bail!(Refusal("the target has taken over: bring its changes back with 'brickctl mirror return'".to_owned()))
+                bail!(Refusal(
+                    "the target has taken over: bring its changes back with 'brickctl mirror return'".to_owned()
+                ))
             }
             Some(other) if other.role.is_target() => {
                 Err(needs_verify(&format!("the target is a mirror of another volume, {}", other.mirror.link.partner)))
@@ -92,7 +96,9 @@ impl Claim<'_> {
         self.cycle.is_disturbed(&source.open(Some(&base))?)?;
         let copies = names(target.snapshots(|other| other.has_target(far.identity) || other == pair.reversed())?);
         match copies.last().filter(|last| copies.contains(&base) && **last != base) {
-            Some(last) => Err(needs_verify(&format!("the target has been used since the last cycle, as '{last}' shows"))),
+            Some(last) => {
+                Err(needs_verify(&format!("the target has been used since the last cycle, as '{last}' shows")))
+            }
             None => Ok(true),
         }
     }
@@ -130,7 +136,12 @@ impl Claim<'_> {
             && let Some(new) = self.common_snapshot(saved)?
         {
             let old = Some(saved.to_owned());
-            return self.target.set_record(Some(&Record { old, new, phase: Phase::Pruning, position: Position::default() }));
+            return self.target.set_record(Some(&Record {
+                old,
+                new,
+                phase: Phase::Pruning,
+                position: Position::default(),
+            }));
         }
         self.cycle.begin(None).map(drop)
     }
@@ -139,7 +150,9 @@ impl Claim<'_> {
     fn common_snapshot(&self, saved: &str) -> anyhow::Result<Option<String>> {
         let Pairing { source, target, pair, .. } = *self.pairing;
         let is_tidy = self.target.record().is_ok_and(|it| it.is_none_or(|it| it.old.as_deref() == Some(saved)));
-        if !(self.pairing.far.can_store && self.pairing.is_reversal() && is_tidy) || gaps::report(&self.target.files)?.is_some() {
+        if !(self.pairing.far.can_store && self.pairing.is_reversal() && is_tidy)
+            || gaps::report(&self.target.files)?.is_some()
+        {
             return Ok(None);
         }
         let here = source.snapshots(|other| other == pair || other == pair.reversed())?;

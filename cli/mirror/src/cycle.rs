@@ -299,7 +299,8 @@ impl<'a> Cycle<'a> {
             self.advance(record, Phase::Filling)?;
         }
         if record.phase == Phase::Filling {
-            Fill::new(old, new, target, meter, &gaps)?.run((&record.position, &changed), &mut checkpoints(record.clone()))?;
+            Fill::new(old, new, target, meter, &gaps)?
+                .run((&record.position, &changed), &mut checkpoints(record.clone()))?;
             self.advance(record, Phase::Closing)?;
         }
         Ok(())
@@ -316,7 +317,7 @@ impl<'a> Cycle<'a> {
         // Without a record, any snapshot that the source has left would pass for the target's state.
         let superseded = self.names_at(self.pairing.source)?.into_iter().filter(|name| *name != record.new);
         self.pairing.source.delete(superseded)?;
-gaps::close(target, &record.new)?;
+        gaps::close(target, &record.new)?;
         target.remove_from_root(HOLDING)?;
         let root = Placed::existing(target.files.stat(target.files.root())?);
         attributes::copy((new, &new.stat(new.root())?), &target.files, &root)?;
@@ -333,7 +334,8 @@ gaps::close(target, &record.new)?;
     fn recover(&self, record: &mut Record, error: &anyhow::Error) -> anyhow::Result<()> {
         self.target.flush()?;
         let source = self.pairing.source;
-let is_stray = |name: &str| anyhow::Ok(source.has(name)? && self.has_stray_lost_and_found(&source.open(Some(name))?)?);
+        let is_stray =
+            |name: &str| anyhow::Ok(source.has(name)? && self.has_stray_lost_and_found(&source.open(Some(name))?)?);
         if let Some(old) = &record.old
             && !(is_stray(&record.new)? && is_stray(old)?)
         {

@@ -3,24 +3,24 @@
 
 mod attributes;
 mod claim;
-mod damage;
-mod gaps;
-mod origins;
-mod sharing;
-mod pairing;
-mod room;
-mod switch;
 mod contents;
 mod cycle;
+mod damage;
 mod files;
 mod fill;
+mod gaps;
 mod listing;
 mod meter;
 mod options;
+mod origins;
+mod pairing;
 mod place;
 mod prune;
+mod room;
+mod sharing;
 mod site;
 mod status;
+mod switch;
 mod target;
 mod tasks;
 
@@ -33,8 +33,8 @@ pub use switch::{give_back, remove, take_over};
 use brickfs_admin::{Door, UsageError, interrupts};
 use cycle::Cycle;
 use gaps::Incomplete;
-use pairing::{Refusal, SAVED_PREFIX};
 use meter::Meter;
+use pairing::{Refusal, SAVED_PREFIX};
 use serde::Serialize;
 use site::Site;
 use std::time::{Duration, Instant};
@@ -80,8 +80,10 @@ fn prepare(operator: &dyn Operator, options: &Options, door: Door) -> anyhow::Re
     let sites = Site::both(door, &options.ends)?;
     if options.verify {
         let Ends { volume, target, .. } = &options.ends;
-let effect = format!("This saves '{target}' in a snapshot {SAVED_PREFIX}*, and then overwrites or deletes all that differs from '{volume}'.");
-Cycle::open(options, &sites.0, &sites.1)?.claim().overwriting(|| operator.confirm(&effect))?;
+        let effect = format!(
+            "This saves '{target}' in a snapshot {SAVED_PREFIX}*, and then overwrites or deletes all that differs from '{volume}'."
+        );
+        Cycle::open(options, &sites.0, &sites.1)?.claim().overwriting(|| operator.confirm(&effect))?;
     }
     Ok(sites)
 }
@@ -96,7 +98,11 @@ fn run_cycles(operator: &dyn Operator, options: &Options, (source, target): &(Si
             anyhow::bail!("interrupted: the next run continues this cycle");
         }
         status::remember(&options.ends, result.as_ref().map(|summary| summary.snapshot.as_str()));
-if let Err(error) = &result && !error.is::<Incomplete>() { pairing::note_failure(source, target, error); }
+        if let Err(error) = &result
+            && !error.is::<Incomplete>()
+        {
+            pairing::note_failure(source, target, error);
+        }
         let Some(interval) = options.every.map(Duration::from_secs) else { return operator.finished(&result?) };
         let next = match result {
             Ok(summary) => {
@@ -105,10 +111,10 @@ if let Err(error) = &result && !error.is::<Incomplete>() { pairing::note_failure
                 started + interval
             }
             Err(error) if error.is::<Refusal>() => return Err(error),
-Err(error) if error.is::<Incomplete>() => {
-operator.retrying(&error, interval.saturating_sub(started.elapsed()));
-started + interval
-}
+            Err(error) if error.is::<Incomplete>() => {
+                operator.retrying(&error, interval.saturating_sub(started.elapsed()));
+                started + interval
+            }
             Err(error) => {
                 let pause = retry.min(interval);
                 operator.retrying(&error, pause);

@@ -71,7 +71,10 @@ impl<'a> Pairing<'a> {
     /// Asks both clusters.
     pub fn read(options: &Options, source: &'a Site, target: &'a Site) -> anyhow::Result<Pairing<'a>> {
         let (near, far) = (source.report()?, target.report()?);
-        ensure!(near.identity != far.identity, Refusal("the target is the source itself: name another volume".to_owned()));
+        ensure!(
+            near.identity != far.identity,
+            Refusal("the target is the source itself: name another volume".to_owned())
+        );
         let pair = Pair::new(near.identity, far.identity);
         // A source that was created anew inherits the settings of its predecessor.
         let stored = far.mirrors.incoming.as_ref().map(|it| &it.mirror).or(near.mirrors.find(pair));
@@ -133,7 +136,8 @@ impl<'a> Pairing<'a> {
     /// Deletes the target's snapshots beyond the retention, except for mounted ones and the newest complete one.
     pub fn expire(&self) -> anyhow::Result<()> {
         let usable = self.snapshots_of(self.target)?.into_iter().rev().skip_while(|row| row.copies == 0);
-        let mut expired = names(usable.skip(self.settings.keep.unwrap_or(KEEP_MAX).into()).filter(|row| !row.mounted).collect());
+        let mut expired =
+            names(usable.skip(self.settings.keep.unwrap_or(KEEP_MAX).into()).filter(|row| !row.mounted).collect());
         if !expired.is_empty() {
             let report = if self.far.can_store { self.target.report()? } else { self.source.report()? };
             let complete = report.mirrors.find(self.pair).and_then(|it| it.last_complete.as_ref());

@@ -85,7 +85,9 @@ pub fn makes_full_copies(pairing: &Pairing<'_>) -> anyhow::Result<bool> {
 /// Refuses an empty target that cannot hold the source and its snapshots even if nothing ever changes.
 pub fn check_first_copy(pairing: &Pairing<'_>, target: &Files) -> anyhow::Result<()> {
     let is_copied = makes_full_copies(pairing)?;
-    let Ok(Answer::Space(space)) = target.call(Fop::StatFs)?.result else { bail!("the target does not tell its space") };
+    let Ok(Answer::Space(space)) = target.call(Fop::StatFs)?.result else {
+        bail!("the target does not tell its space")
+    };
     let (data, inodes) = measure(&pairing.source.open(None)?)?;
     let image = target.map().sets_in_use().count() as u64 * IMAGE_BYTES
         + if is_copied { data } else { 0 }

@@ -9,15 +9,15 @@ use brickfs_client::security::installed::{CLIENT_CONFIG, Installed, addresses_fo
 use brickfs_client::volume::{ConnectError, ConnectOptions, Target, Volume};
 use brickfs_common::cluster::address::TypedHost;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
-use brickfs_common::snapshot::mirror::{MirrorName, Pair};
-use brickfs_common::snapshot::report::{SnapshotOrder, SnapshotReport, SnapshotRow};
-use brickfs_common::volume_spec::{is_volume_name, shorten};
 use brickfs_common::cluster::command::mirror::MirrorAction;
-use brickfs_common::mirror::QuotaLimits;
 use brickfs_common::mirror::report::MirrorReport;
+use brickfs_common::mirror::{Mirrors, QuotaLimits};
 use brickfs_common::quota::PATH_MAX_BYTES;
 use brickfs_common::quota::report::{HAS_QUOTAS, QuotaOrder, QuotaState};
+use brickfs_common::snapshot::mirror::{MirrorName, Pair};
+use brickfs_common::snapshot::report::{SnapshotOrder, SnapshotReport, SnapshotRow};
 use brickfs_common::snapshot::schedule::lacks_space;
+use brickfs_common::volume_spec::{is_volume_name, shorten};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -107,7 +107,10 @@ impl Site {
         };
         let bundle = ends.target_bundle.as_ref().map(std::path::absolute).transpose()?;
         let route = Some((ends.target.clone(), bundle.map(|file| file.display().to_string())));
-        Ok((source, Site { label: format!("target '{}'", ends.target), route, client, ..Site::local(door, volume, "")? }))
+        Ok((
+            source,
+            Site { label: format!("target '{}'", ends.target), route, client, ..Site::local(door, volume, "")? },
+        ))
     }
 
     /// The target and its bundle as they were typed.
@@ -130,7 +133,11 @@ impl Site {
         if self.report()?.can_store { self.connect(None, Volume::connect_as_mirror) } else { self.open(None) }
     }
 
-    fn connect(&self, snapshot: Option<&str>, connect: fn(ConnectOptions) -> Result<Volume, ConnectError>) -> anyhow::Result<Files> {
+    fn connect(
+        &self,
+        snapshot: Option<&str>,
+        connect: fn(ConnectOptions) -> Result<Volume, ConnectError>,
+    ) -> anyhow::Result<Files> {
         let (volume, label) = match snapshot {
             Some(name) => (format!("{}@{name}", self.volume), format!("snapshot '{name}' of {}", self.label)),
             None => (self.volume.clone(), self.label.clone()),
@@ -165,7 +172,16 @@ impl Site {
             Err(error) if error.root_cause().to_string() == TOO_NEW => {
                 let map = self.open(None)?.map();
                 let (address, has_quotas) = (self.volume.clone(), map.options.contains_key(HAS_QUOTAS));
-                Ok(MirrorReport { identity: map.id, address, started: true, has_quotas, ..MirrorReport::default() })
+                Ok(MirrorReport {
+                    identity: map.id,
+                    address,
+                    started: true,
+                    has_quotas,
+                    can_store: false,
+                    mirrors: Mirrors::default(),
+                    pending_quotas: QuotaLimits::new(),
+                    lacks_reflinks: false,
+                })
             }
             Err(error) => Err(error),
         }
@@ -204,7 +220,9 @@ impl Site {
             AdminResult::Quotas(report) => report.quotas,
             other => return Err(unexpected(&other)),
         };
-        rows.retain(|row| !matches!(row.state, QuotaState::Dangling | QuotaState::Removing) && row.path.len() <= PATH_MAX_BYTES);
+        rows.retain(|row| {
+            !matches!(row.state, QuotaState::Dangling | QuotaState::Removing) && row.path.len() <= PATH_MAX_BYTES
+        });
         Ok(rows.into_iter().map(|row| (row.path, row.limits)).collect())
     }
 
@@ -213,7 +231,9 @@ impl Site {
         let end = Instant::now() + TIMEOUT;
         self.wait_for(|report| report.pending_quotas.is_empty() || Instant::now() > end)?;
         if Instant::now() > end {
-            notice::report("warning: some quotas apply only once their directories can be read: see 'brickctl volume status'");
+            notice::report(
+                "warning: some quotas apply only once their directories can be read: see 'brickctl volume status'",
+            );
         }
         Ok(())
     }
@@ -230,7 +250,11 @@ impl Site {
             report = self.order(SnapshotOrder::List {})?;
         }
         let reason = report.failure.map_or("it was cancelled".to_owned(), |it| it.reason);
-        ensure!(report.last_restore != before, "{} stays stopped, because '{name}' was not restored: {reason}", self.label);
+        ensure!(
+            report.last_restore != before,
+            "{} stays stopped, because '{name}' was not restored: {reason}",
+            self.label
+        );
         Ok(())
     }
 
@@ -275,10 +299,10 @@ impl Site {
         let report = self.settle()?;
         if !has_it(&report) {
             let failure = report.failure.filter(|failure| failure.name == name);
-let reason = failure.map_or("it was deleted".to_owned(), |it| it.reason);
-let text = format!("{}: no snapshot was taken: {reason}", self.label);
-ensure!(!lacks_space(&reason), NoRoom(text));
-bail!(text);
+            let reason = failure.map_or("it was deleted".to_owned(), |it| it.reason);
+            let text = format!("{}: no snapshot was taken: {reason}", self.label);
+            ensure!(!lacks_space(&reason), NoRoom(text));
+            bail!(text);
         }
         Ok(())
     }

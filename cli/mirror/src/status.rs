@@ -78,10 +78,14 @@ pub struct Status {
 }
 
 /// The newest good snapshot on the target, and what its cluster stores. Without the source, any mirror's counts.
-fn last_copy((source, target): &(Site, Site), problems: &mut Vec<String>) -> anyhow::Result<(Option<String>, Option<Mirror>)> {
+fn last_copy(
+    (source, target): &(Site, Site),
+    problems: &mut Vec<String>,
+) -> anyhow::Result<(Option<String>, Option<Mirror>)> {
     let near = source.report().map_err(|error| problems.push(format!("{error:#}"))).ok();
     let far = target.report()?;
-    let is_own = |pair: Pair| pair.has_target(far.identity) && near.as_ref().is_none_or(|it| pair.has_source(it.identity));
+    let is_own =
+        |pair: Pair| pair.has_target(far.identity) && near.as_ref().is_none_or(|it| pair.has_source(it.identity));
     let incoming = far.mirrors.incoming.as_ref().filter(|it| is_own(it.mirror.link.pair));
     let findings = [
         (near.as_ref().is_some_and(|it| !it.started), "the source is stopped"),
@@ -100,12 +104,12 @@ fn examine(ends: &Ends, sites: &(Site, Site), max_age_s: Option<u64>) -> Status 
     let last = load(ends).map_err(|error| problems.push(format!("{error:#}"))).unwrap_or_default();
     let (snapshot, stored) = last_copy(sites, &mut problems).unwrap_or_else(|error| {
         problems.push(format!("{error:#}"));
-(last.snapshot, None)
+        (last.snapshot, None)
     });
     let name = snapshot.as_deref().and_then(MirrorName::parse);
     let age_s = name.map(|name| (now_ms() / 1_000).saturating_sub(name.taken_s));
     let stored_s = stored.as_ref().map(|it| it.link.settings.interval_s);
-let interval_s = stored_s.or(name.map(|name| name.interval_s)).filter(|seconds| *seconds > 0);
+    let interval_s = stored_s.or(name.map(|name| name.interval_s)).filter(|seconds| *seconds > 0);
     match (age_s, max_age_s.or(interval_s.map(|seconds| seconds.saturating_mul(2)))) {
         (None, _) => problems.push("there is no finished copy".to_owned()),
         (Some(age_s), Some(max_s)) if age_s > max_s => {
@@ -115,7 +119,7 @@ let interval_s = stored_s.or(name.map(|name| name.interval_s)).filter(|seconds| 
     }
     // Another host may have finished a cycle since.
     let last_error = last.error.filter(|error| name.is_none_or(|name| name.taken_s <= error.at_ms / 1_000));
-let last_error = last_error.or(stored.and_then(|it| it.failure));
+    let last_error = last_error.or(stored.and_then(|it| it.failure));
     Status { healthy: problems.is_empty() && last_error.is_none(), snapshot, age_s, interval_s, last_error, problems }
 }
 

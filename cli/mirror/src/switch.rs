@@ -21,12 +21,17 @@ use brickfs_common::snapshot::report::SnapshotOrder;
 pub fn take_over(door: Door, volume: &str, snapshot: Option<&str>, operator: &dyn Operator) -> anyhow::Result<()> {
     let site = Site::local(door, volume, "volume")?;
     let (report, kept_previous) = (site.report()?, site.settle()?.keeps_previous);
-    ensure!(report.can_store, "this needs release 0.5.0 on all nodes: stop the volume and use 'snapshot restore' instead");
+    ensure!(
+        report.can_store,
+        "this needs release 0.5.0 on all nodes: stop the volume and use 'snapshot restore' instead"
+    );
     let is_due = report.mirrors.role().is_none_or(Role::is_target);
     ensure!(is_due || snapshot.is_none(), "volume '{volume}' is no mirror's target any more: use 'snapshot restore'");
     if is_due {
-        let contents = choose_copy(&site, &report, snapshot)?.map_or("its own files".to_owned(), |it| format!("'{it}'"));
-        operator.confirm(&format!("This locks the mirror out of '{volume}', and makes that writable with {contents}."))?;
+        let contents =
+            choose_copy(&site, &report, snapshot)?.map_or("its own files".to_owned(), |it| format!("'{it}'"));
+        operator
+            .confirm(&format!("This locks the mirror out of '{volume}', and makes that writable with {contents}."))?;
         remove_client(&site, &report)?;
         release_or_restore(&site, volume, snapshot)?;
     }
@@ -58,17 +63,24 @@ fn choose_copy(site: &Site, report: &MirrorReport, wanted: Option<&str>) -> anyh
     }
     let saved = report.mirrors.incoming.as_ref().and_then(|it| it.saved.as_deref());
     let mut copies = names(site.settle()?.snapshots);
-    copies.retain(|it| Some(it.as_str()) == saved || MirrorName::parse(it).is_some_and(|it| it.pair.has_target(report.identity)));
+    copies.retain(|it| {
+        Some(it.as_str()) == saved || MirrorName::parse(it).is_some_and(|it| it.pair.has_target(report.identity))
+    });
     match wanted {
         Some(name) if copies.iter().any(|it| it == name) => Ok(Some(name.to_owned())),
         Some(_) => bail!("the mirror has made no such copy: see 'brickctl snapshot list'"),
-        None => copies.pop().map(Some).context("no mirror has finished a copy here: 'brickctl mirror remove' gives you what has arrived"),
+        None => copies
+            .pop()
+            .map(Some)
+            .context("no mirror has finished a copy here: 'brickctl mirror remove' gives you what has arrived"),
     }
 }
 
 fn remove_client(site: &Site, report: &MirrorReport) -> anyhow::Result<()> {
     let Some(incoming) = &report.mirrors.incoming else {
-        notice::report("warning: release 0.4.0 has not stored the mirror's client: lock it out with 'brickctl client remove'");
+        notice::report(
+            "warning: release 0.4.0 has not stored the mirror's client: lock it out with 'brickctl client remove'",
+        );
         return Ok(());
     };
     if let Some(name) = &incoming.mirror.link.credential
@@ -85,10 +97,11 @@ fn release_or_restore(site: &Site, volume: &str, wanted: Option<&str>) -> anyhow
     let report = site.report()?;
     let Some(name) = choose_copy(site, &report, wanted)? else { return release_claimed(site) };
     let is_idle = report.mirrors.incoming.as_ref().is_some_and(|it| {
-        !matches!(it.role, Role::Claimed | Role::Copying | Role::Discarded) && it.mirror.last_copy.as_ref() == Some(&name)
+        !matches!(it.role, Role::Claimed | Role::Copying | Role::Discarded)
+            && it.mirror.last_copy.as_ref() == Some(&name)
     });
     // The cluster state may come from a backup, so the volume itself is asked too.
-    if is_idle && report.started && !has_record(&site.open(None)?)? {
+    if is_idle && !(report.started && has_record(&site.open(None)?)?) {
         return site.change(MirrorAction::Release {});
     }
     if report.started {
@@ -115,11 +128,20 @@ pub fn give_back(door: Door, options: &Options, only_prepares: bool, operator: &
     let Pairing { near, far, pair, settings, .. } = Pairing::read(options, home, away)?;
     let Ends { volume, target, .. } = &options.ends;
     let is_frozen = far.mirrors.is_target_of(pair) && far.mirrors.role() == Some(Role::Claimed);
-    ensure!(near.can_store && far.can_store, "this needs release 0.5.0 at both sites: use 'mirror run --verify' at the second");
-    ensure!(is_frozen || far.mirrors.role() == Some(Role::TakenOver), "'{target}' has not taken over, so there is nothing to return");
+    ensure!(
+        near.can_store && far.can_store,
+        "this needs release 0.5.0 at both sites: use 'mirror run --verify' at the second"
+    );
+    ensure!(
+        is_frozen || far.mirrors.role() == Some(Role::TakenOver),
+        "'{target}' has not taken over, so there is nothing to return"
+    );
     let then = if only_prepares { String::new() } else { format!(" Then '{target}' becomes read-only.") };
-    operator.confirm(&format!("This saves '{volume}' in a snapshot, and replaces its files with those of '{target}'.{then}"))?;
-    let (back, has_begun) = (&Options { copy: settings.copy, ..options.clone() }, near.mirrors.is_target_of(pair.reversed()));
+    operator.confirm(&format!(
+        "This saves '{volume}' in a snapshot, and replaces its files with those of '{target}'.{then}"
+    ))?;
+    let (back, has_begun) =
+        (&Options { copy: settings.copy, ..options.clone() }, near.mirrors.is_target_of(pair.reversed()));
     let (mut bytes, needs_last_cycle) = (0, !is_frozen || has_begun);
     if !is_frozen {
         if !has_begun {
@@ -135,11 +157,12 @@ pub fn give_back(door: Door, options: &Options, only_prepares: bool, operator: &
     }
     if needs_last_cycle {
         let stuck = "both volumes are read-only until this command succeeds, or the second site takes over again";
-bytes += run_cycle(back, away, home).context(stuck)?.counts.sent_bytes;
+        bytes += run_cycle(back, away, home).context(stuck)?.counts.sent_bytes;
         home.change(MirrorAction::Release {}).context(stuck)?;
     }
     home.await_quotas()?;
-    let resumed = run_cycle(options, home, away).context("the first site is writable again, but its mirror has failed")?;
+    let resumed =
+        run_cycle(options, home, away).context("the first site is writable again, but its mirror has failed")?;
     status::remember(&options.ends, Ok(resumed.snapshot.as_str()));
     away.change(MirrorAction::Remove { pair: pair.reversed() })?;
     for site in [home, away] {
@@ -156,9 +179,13 @@ pub fn remove(door: Door, volume: &str, partner: Option<&str>, operator: &dyn Op
     let site = Site::local(door, volume, "volume")?;
     let MirrorReport { mirrors, identity, .. } = site.report()?;
     let incoming = mirrors.incoming.iter().filter(|it| it.role != Role::Ended).map(|it| &it.mirror);
-    let mut links = incoming.chain(&mirrors.outgoing).map(|it| &it.link).filter(|it| partner.is_none_or(|name| it.partner == name));
+    let mut links =
+        incoming.chain(&mirrors.outgoing).map(|it| &it.link).filter(|it| partner.is_none_or(|name| it.partner == name));
     let link = links.next().with_context(|| format!("there is no such mirror: see 'brickctl volume info {volume}'"))?;
-    ensure!(links.all(|it| it.partner == link.partner), "volume '{volume}' has several mirrors: name the other volume too");
+    ensure!(
+        links.all(|it| it.partner == link.partner),
+        "volume '{volume}' has several mirrors: name the other volume too"
+    );
     let is_target = mirrors.is_target_of(link.pair);
     let is_unfinished = is_target && mirrors.role() == Some(Role::Copying);
     let warning = if is_unfinished { " Its files stay as an unfinished cycle has left them." } else { "" };

@@ -11,29 +11,31 @@ use std::time::Duration;
 /// Runs a subcommand.
 pub fn run(global: &Global, command: &MirrorCommand) -> anyhow::Result<Outcome> {
     let door = discovery::door_of(global)?;
-let done = |text: String| print_done(global, &text).map(|()| Outcome::Fine);
+    let done = |text: String| print_done(global, &text).map(|()| Outcome::Fine);
     match *command {
         MirrorCommand::Run(MirrorRun { ref ends, every, keep, copy, verify, bwlimit }) => {
             let options = Options { ends: ends_of(&door, ends)?, every, keep, copy, verify, bwlimit };
-            brickfs_mirror::run(door, &options, &Console { global, target: &options.ends.target }).map(|()| Outcome::Fine)
+            brickfs_mirror::run(door, &options, &Console { global, target: &options.ends.target })
+                .map(|()| Outcome::Fine)
         }
-MirrorCommand::TakeOver { ref volume, ref snapshot } => {
-brickfs_mirror::take_over(door, volume, snapshot.as_deref(), &Console { global, target: volume })?;
-done(format!("Volume '{volume}' has taken over: mount it, and make a new cluster backup."))
-}
-MirrorCommand::Return { ref ends, prepare, copy, bwlimit } => {
-let options = Options { ends: ends_of(&door, ends)?, every: None, keep: None, copy, verify: false, bwlimit };
-let Ends { volume, target, .. } = &options.ends;
-let sent = size(brickfs_mirror::give_back(door, &options, prepare, &Console { global, target })?);
-done(match prepare {
-true => format!("Volume '{volume}' has fetched {sent}, and is read-only until the return."),
-false => format!("Volume '{volume}' has fetched {sent}, and is mirrored to {target} again."),
-})
-}
-MirrorCommand::Remove { ref volume, ref partner } => {
-brickfs_mirror::remove(door, volume, partner.as_deref(), &Console { global, target: volume })?;
-done("The mirror is removed at this site.".to_owned())
-}
+        MirrorCommand::TakeOver { ref volume, ref snapshot } => {
+            brickfs_mirror::take_over(door, volume, snapshot.as_deref(), &Console { global, target: volume })?;
+            done(format!("Volume '{volume}' has taken over: mount it, and make a new cluster backup."))
+        }
+        MirrorCommand::Return { ref ends, prepare, copy, bwlimit } => {
+            let options =
+                Options { ends: ends_of(&door, ends)?, every: None, keep: None, copy, verify: false, bwlimit };
+            let Ends { volume, target, .. } = &options.ends;
+            let sent = size(brickfs_mirror::give_back(door, &options, prepare, &Console { global, target })?);
+            done(match prepare {
+                true => format!("Volume '{volume}' has fetched {sent}, and is read-only until the return."),
+                false => format!("Volume '{volume}' has fetched {sent}, and is mirrored to {target} again."),
+            })
+        }
+        MirrorCommand::Remove { ref volume, ref partner } => {
+            brickfs_mirror::remove(door, volume, partner.as_deref(), &Console { global, target: volume })?;
+            done("The mirror is removed at this site.".to_owned())
+        }
         MirrorCommand::Status { ref ends, check, max_age } => {
             let status = brickfs_mirror::status(door.clone(), &ends_of(&door, ends)?, max_age)?;
             match global.output {
@@ -61,7 +63,9 @@ struct Console<'a> {
 }
 
 impl Operator for Console<'_> {
-fn confirm(&self, effect: &str) -> anyhow::Result<()> { confirm(self.global, &format!("{effect} Continue?")) }
+    fn confirm(&self, effect: &str) -> anyhow::Result<()> {
+        confirm(self.global, &format!("{effect} Continue?"))
+    }
 
     fn finished(&self, summary: &Summary) -> anyhow::Result<()> {
         let Summary { snapshot, counts, seconds } = summary;

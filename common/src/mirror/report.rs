@@ -8,7 +8,7 @@ use crate::snapshot::mirror::MirrorName;
 use serde::{Deserialize, Serialize};
 
 /// The answer to `AdminCall::MirrorInfo`.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct MirrorReport {
     /// What stands for the volume in pairs.
     pub identity: VolumeId,
