@@ -343,7 +343,7 @@ target/releases/%/bin:
 
 upgrade-test: root tools $(PREVIOUS_RELEASE:%=target/releases/%/bin)
 	for release in $(PREVIOUS_RELEASE); do \
-	  BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/target/releases/$$release/bin" AREA=replication TEST=the_previous_release_ \
+	  BRICKFS_PREVIOUS_RELEASE="$(CURDIR)/target/releases/$$release/bin" TEST=the_previous_release_ \
 	    tests/run.sh --profile upgrade || exit 1; \
 	done
 

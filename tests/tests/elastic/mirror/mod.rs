@@ -5,8 +5,10 @@ mod changes;
 mod faults;
 mod link;
 mod reads;
+mod roles;
 mod safety;
 mod sites;
+mod space;
 mod traffic;
 
 use brickfs_tests::needs::{BTRFS, LOOP_MOUNT, Need};

@@ -15,9 +15,6 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
-/// Each status counts as one of the client's 32 mounts on the target, until its lease ends after 15 s.
-const STATUS_PAUSE: Duration = Duration::from_secs(1);
-
 fn start(case: &Case) -> anyhow::Result<Sites> {
     let shape = Shape { nodes: 1, kind: Kind::Btrfs, sets: 2, replica: 1, stripe: 1 };
     Sites::start(case, &shape, &shape, Duration::ZERO)
@@ -49,12 +46,37 @@ fn other_data_on_the_target_is_refused_until_verify_replaces_it() {
         let summary = sites.cycle("run --verify -y")?;
         ensure!(summary["sent_bytes"].as_u64().is_some_and(|bytes| bytes < 100), "a seeded file was sent: {summary}");
 
+        let saved = sites.far.mount(Some(&sites.far.saved()?))?;
+        before.must_equal(&Tree::of(saved.path(), Detail::Everything)?)?;
+        saved.unmount()?;
+
+        for line in ["echo theirs >>same", "echo theirs >dir/sub/theirs", "rm dir/a"] {
+            ensure!(edit(&target, line).is_err(), "the target has allowed: {line}");
+        }
+        ensure!(sites.far.ctl(&format!("volume quota {VOLUME} set /dir --bytes 1GiB")).is_err());
+        sites.near.ctl(&format!("snapshot delete {VOLUME} --all"))?;
+        ensure!(sites.cycle("run")?["sent_bytes"] == 0);
+        source.unmount()?;
+        target.unmount()
+    });
+}
+
+#[test]
+fn a_target_that_its_cluster_cannot_protect_is_checked_for_other_writers() {
+    case(&needs(), |case| {
+        let shape = Shape { nodes: 1, kind: Kind::Btrfs, sets: 2, replica: 1, stripe: 1 };
+        let sites = Sites::start_with(case, (&shape, &shape), Duration::ZERO, &|place| {
+            place.args.push("--max-protocol=4".to_owned())
+        })?;
+        let (source, target) = (sites.near.mount(None)?, sites.far.mount(None)?);
+        edit(&source, "mkdir -p dir/sub; seq 100000 >same")?;
+        sites.mirror("run")?.ok()?;
+
         // A change in the root is noticed at once, and one below it when it is in the way.
         edit(&target, "echo theirs >dir/sub/theirs")?;
         edit(&source, "rmdir dir/sub")?;
         for _ in 0..2 {
-            ensure!(sites.mirror("run")?.refused(1)?.contains("--verify"));
-            ensure!(sites.mirror("run --verify")?.refused(2)?.contains("confirm with -y"));
+            ensure!(sites.mirror("run --keep 3")?.refused(1)?.contains("--verify"));
             ensure!(edit(&target, "cat dir/sub/theirs")? == "theirs\n");
         }
         sites.cycle("run --verify -y")?;
@@ -65,10 +87,9 @@ fn other_data_on_the_target_is_refused_until_verify_replaces_it() {
         // The recovery from a power loss can add this after a cycle has ended.
         edit(&target, "mkdir lost+found; echo leftover >lost+found/file")?;
         sites.cycle("run")?;
-        sites.cycle("run")?;
 
         sites.near.ctl(&format!("snapshot delete {VOLUME} --all"))?;
-        ensure!(sites.mirror("run")?.refused(1)?.contains("no snapshot in common"));
+        ensure!(sites.mirror("run")?.refused(1)?.contains("not empty"));
         sites.far.ctl(&format!("volume quota {VOLUME} set /dir --bytes 1GiB"))?;
         ensure!(sites.mirror("run --verify")?.refused(1)?.contains("quotas"));
         source.unmount()?;
@@ -96,10 +117,10 @@ fn a_repeating_mirror_keeps_so_many_snapshots_and_its_status_shows_when_it_has_s
         })?;
         Process::open(mirror.id())?.signal(Signal::TERM)?;
         mirror.wait()?;
-        let look = || status(&sites, "", 3).inspect_err(|_| std::thread::sleep(STATUS_PAUSE));
-        let overdue = eventually_ok("the copy is overdue", WITHIN, look)?;
+        let overdue = eventually_ok("the copy is overdue", WITHIN, || status(&sites, "", 3))?;
+        ensure!(sites.near.has_problem("mirror-overdue")? && sites.far.has_problem("mirror-overdue")?);
         ensure!(overdue["interval_s"] == 1 && overdue["problems"][0].to_string().contains("overdue"), "{overdue}");
-        let last = sites.cycle("run --keep 2")?;
+        let last = sites.cycle("run")?;
         ensure!(status(&sites, " --max-age 1h", 0)?["interval_s"] == 1, "a single cycle has ended the alert");
         let kept = sites.far.snapshots()?;
         ensure!(kept.len() == 3 && kept[0] == "by-hand" && last["snapshot"] == kept[2], "{kept:?}");
@@ -144,7 +165,7 @@ fn damage_on_the_target_is_repaired_and_damage_on_the_source_spares_the_copy() {
 }
 
 #[test]
-fn a_full_target_gets_room_from_a_lower_keep_and_never_builds_on_an_older_snapshot() {
+fn a_full_target_gets_room_from_a_lower_keep_and_one_without_reflinks_needs_copy_once() {
     case(&needs(), |case| {
         let shape = Shape { nodes: 1, kind: Kind::Xfs, sets: 1, replica: 1, stripe: 1 };
         let sites = Sites::start(case, &shape, &shape, Duration::ZERO)?;
@@ -164,16 +185,12 @@ fn a_full_target_gets_room_from_a_lower_keep_and_never_builds_on_an_older_snapsh
         eventually_ok("there is room", WITHIN, || Some(sites.cycle("run")).filter(has_room).context("it is full"))??;
         source.unmount()?;
 
-        // Without --copy, an ext4 target takes the files but no snapshot.
         let sites = Sites::start(case, &shape, &Shape { kind: Kind::Ext4, ..shape }, Duration::ZERO)?;
         let source = sites.near.mount(None)?;
         edit(&source, "mkdir dir")?;
-        sites.cycle("run --copy")?;
-        edit(&source, ": >dir/brief")?;
-        ensure!(sites.mirror("run")?.refused(1)?.contains("--copy"));
-        edit(&source, "rm dir/brief")?;
-        sites.near.ctl(&format!("snapshot delete {VOLUME} {}", sites.near.snapshots()?.pop().context("none")?))?;
-        ensure!(sites.mirror("run --copy")?.refused(1)?.contains("--verify"));
+        ensure!(sites.mirror("run")?.refused(1)?.contains("--copy") && sites.near.snapshots()?.is_empty());
+        sites.mirror("run --copy")?.ok()?;
+        sites.cycle("run")?;
         source.unmount()
     });
 }

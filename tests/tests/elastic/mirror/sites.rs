@@ -2,6 +2,7 @@
 
 use super::link::Link;
 use anyhow::{Context as _, ensure};
+use brickfs_common::cluster::state::CLUSTER_VERSION;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::Case;
 use brickfs_tests::eventually::eventually_ok;
@@ -39,8 +40,10 @@ pub struct Shape {
     pub stripe: usize,
 }
 
+pub const ONE_BRICK: Shape = Shape { nodes: 1, kind: Kind::Xfs, sets: 1, replica: 1, stripe: 1 };
+
 impl Site {
-    fn start(dir: PathBuf, shape: &Shape, link: Option<&Link>) -> anyhow::Result<Site> {
+    fn start(dir: PathBuf, shape: &Shape, link: Option<&Link>, adjust: &dyn Fn(&mut Place)) -> anyhow::Result<Site> {
         fs::create_dir(&dir).at(&dir)?;
         let (mut nodes, mut disks, mut addresses) = (Nodes::none(&dir)?, Vec::new(), Vec::new());
         for number in 1..=shape.nodes {
@@ -49,7 +52,9 @@ impl Site {
             let advertised = link.map_or(Ok(address.clone()), |link| link.relay_to(address.clone()))?;
             let args = format!("--poll off --connect-from 127.0.1.{number} --advertise {advertised}");
             let args = args.split(' ').map(str::to_owned).collect();
-            nodes.add_at(Place { address, words_before: Vec::new(), args }, None)?;
+            let mut place = Place { address, words_before: Vec::new(), args };
+            adjust(&mut place);
+            nodes.add_at(place, None)?;
             addresses.push(advertised);
         }
         nodes.join_all()?;
@@ -89,11 +94,63 @@ impl Site {
         Ok(rows.iter().filter_map(|row| row["name"].as_str()).map(str::to_owned).collect())
     }
 
+    /// The newest snapshot of what a mirror has overwritten.
+    pub fn saved(&self) -> anyhow::Result<String> {
+        self.snapshots()?.into_iter().rfind(|name| name.starts_with("before-mirror-")).context("nothing was saved")
+    }
+
+    /// Runs a shell line in a mount of the volume.
+    pub fn edit(&self, line: &str) -> anyhow::Result<String> {
+        let mount = self.mount(None)?;
+        let printed = shell(&format!(r#"set -e; cd "$1"; {line}"#), &[&mount.path()])?.ok()?;
+        mount.unmount().map(|()| printed)
+    }
+
+    pub fn must_be_read_only(&self) -> anyhow::Result<()> {
+        self.edit("(LC_ALL=C mkdir refused 2>&1 || true) | grep Read-only").map(drop)
+    }
+
+    pub fn restore(&self, snapshot: &str) -> anyhow::Result<()> {
+        self.ctl(&format!("volume stop {VOLUME}"))?;
+        self.ctl(&format!("snapshot restore {VOLUME} {snapshot}"))?;
+        self.ctl(&format!("volume start {VOLUME}"))?;
+        self.ctl(&format!("snapshot drop-previous {VOLUME}")).map(drop)
+    }
+
+    /// Fills each disk with a file beside the bricks, and returns those files.
+    pub fn leave_free(&self, mib: u64) -> anyhow::Result<Vec<PathBuf>> {
+        let line =
+            format!(r#"sync -f "$1"; fallocate -l $(($(df --output=avail -m "$1" | tail -n 1) - {mib}))M "$1/filler""#);
+        self.disks.iter().map(|disk| shell(&line, &[&disk.path()])?.ok().map(|_| disk.path().join("filler"))).collect()
+    }
+
+    /// Restarts its only node as this build, without a limit on the protocol.
+    pub fn upgrade(&mut self) -> anyhow::Result<()> {
+        self.nodes.stop(1)?;
+        let place = self.nodes.place_mut(1);
+        place.words_before.clear();
+        place.args.retain(|arg| !arg.starts_with("--max-protocol"));
+        self.nodes.start(1)?;
+        eventually_ok("the cluster version is raised", WITHIN, || {
+            ensure!(self.nodes.status(1)?["version"] == CLUSTER_VERSION);
+            Ok(())
+        })?;
+        self.wait_healthy()
+    }
+
+    pub fn has_problem(&self, cause: &str) -> anyhow::Result<bool> {
+        let status = self.nodes.json(1, &["volume", "status", VOLUME])?;
+        Ok(status["problems"].as_array().into_iter().flatten().any(|problem| problem["cause"] == cause))
+    }
+
+    /// Ignores a failed cycle, which only the next one cures.
     pub fn wait_healthy(&self) -> anyhow::Result<()> {
         eventually_ok("the volume is healthy", WITHIN, || {
             let status = self.nodes.json(1, &["volume", "status", VOLUME])?;
             let bricks = status["bricks"].as_array().context("no bricks")?;
-            ensure!(status["healthy"] == true && bricks.iter().all(|brick| brick["mending"] == false), "{status:#}");
+            let is_healthy =
+                status["problems"].as_array().into_iter().flatten().all(|it| it["cause"] == "mirror-failing");
+            ensure!(is_healthy && bricks.iter().all(|brick| brick["mending"] == false), "{status:#}");
             Ok(())
         })
     }
@@ -130,16 +187,30 @@ pub fn must_equal(source: &Path, target: &Path) -> anyhow::Result<Tree> {
 
 impl Sites {
     pub fn start(case: &Case, near: &Shape, far: &Shape, round_trip: Duration) -> anyhow::Result<Sites> {
-        let (dir, link) = (case.in_memory()?, Link::new(round_trip));
-        let (near, far) = (Site::start(dir.join("near"), near, None)?, Site::start(dir.join("far"), far, Some(&link))?);
-        far.ctl(&format!(
-            "client add near --volume {VOLUME} --manage --out {}",
-            near.dir.join("far.bundle").display()
-        ))?;
-        Ok(Sites { near, far, link })
+        Sites::start_with(case, (near, far), round_trip, &|_| ())
     }
 
-    fn command(&self, line: &str) -> anyhow::Result<Command> {
+    /// `adjust` changes how each node is started.
+    pub fn start_with(
+        case: &Case,
+        (near, far): (&Shape, &Shape),
+        round_trip: Duration,
+        adjust: &dyn Fn(&mut Place),
+    ) -> anyhow::Result<Sites> {
+        let (dir, link) = (case.in_memory()?, Link::new(round_trip));
+        let near = Site::start(dir.join("near"), near, None, adjust)?;
+        let sites = Sites { near, far: Site::start(dir.join("far"), far, Some(&link), adjust)?, link };
+        sites.admit().map(|()| sites)
+    }
+
+    /// Gives the source a new bundle for the target.
+    pub fn admit(&self) -> anyhow::Result<()> {
+        let new = self.near.dir.join("new.bundle");
+        self.far.ctl(&format!("client add near --volume {VOLUME} --manage --out {}", new.display()))?;
+        fs::rename(&new, self.near.dir.join("far.bundle")).at(&new)
+    }
+
+    pub fn command(&self, line: &str) -> anyhow::Result<Command> {
         let mut command = Command::new(program("brickctl")?);
         command.args(["-o", "json", "--socket"]).arg(self.near.nodes.socket(1)).arg("mirror").args(line.split(' '));
         command.args([VOLUME, &format!("{}:/{VOLUME}", self.far.address), "--target-bundle"]);

@@ -31,7 +31,9 @@ fn the_mirror_page_takes_over_a_database_that_was_in_use_and_returns_it() {
     case(NEEDS, |case| {
         let mut hosts = Hosts::start(&case.in_memory()?, &project_dir(), &["node1", "far1"])?;
         let sections = parse("mirror.md", &read_page("mirror.md")?)?;
-        let [set_up, watch, take_over, go_back] = &sections[..] else { bail!("expected four sections with commands") };
+        let [set_up, watch, drill, take_over, go_back] = &sections[..] else {
+            bail!("expected five sections with commands")
+        };
         ["node1", "far1"].iter().try_for_each(|host| hosts.on(host, PREPARE).map(drop))?;
         hosts.on("node1", "brickctl volume create data node1:/srv/disk1/data && brickctl volume start data")?;
         hosts.on("node1", &format!("{MOUNT} && {WRITER}"))?;
@@ -41,6 +43,7 @@ fn the_mirror_page_takes_over_a_database_that_was_in_use_and_returns_it() {
         })?;
         run_section(&hosts, set_up, &[])?;
         run_section(&hosts, watch, &[])?;
+        run_section(&hosts, drill, &[])?;
         hosts.on("node1", "systemctl is-active writer && systemctl stop writer")?;
         hosts.power_off(&["node1"])?;
 

@@ -1,0 +1,49 @@
+//! Full sources and targets.
+
+use super::needs;
+use super::sites::{ONE_BRICK, Sites, VOLUME, WITHIN};
+use anyhow::ensure;
+use brickfs_tests::case::case;
+use brickfs_tests::eventually::eventually_ok;
+use std::time::Duration;
+
+#[test]
+fn a_full_source_gets_back_what_its_users_have_deleted() {
+    case(&needs(), |case| {
+        let sites = Sites::start(case, &ONE_BRICK, &ONE_BRICK, Duration::ZERO)?;
+        sites.near.edit("echo 1 >work; dd if=/dev/zero of=old bs=1M count=48 conv=fsync")?;
+        sites.mirror("run")?.ok()?;
+        sites.near.leave_free(24)?;
+        sites.near.edit("rm old")?;
+        eventually_ok("a cycle succeeds", WITHIN, || sites.mirror("run")?.ok())?;
+        sites.near.edit("dd if=/dev/zero of=new bs=1M count=32 conv=fsync")?;
+        ensure!(sites.far.edit("ls")? == "work\n");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_small_target_is_refused_and_a_full_one_recovers_and_can_take_over() {
+    case(&needs(), |case| {
+        let mut sites = Sites::start(case, &ONE_BRICK, &ONE_BRICK, Duration::ZERO)?;
+        sites.near.edit("echo 1 >work")?;
+        ensure!(sites.mirror("run --keep 200")?.refused(1)?.contains("lower --keep"));
+        ensure!(sites.far.edit("ls -A")?.is_empty());
+        sites.mirror("run --keep 1")?.ok()?;
+        sites.far.leave_free(80)?;
+        let overflow = || {
+            sites.near.edit("yes | head -c 96M >large; sync large")?;
+            ensure!(sites.mirror("run")?.refused(1)?.contains("space"));
+            ensure!(sites.near.has_problem("mirror-failing")? && sites.far.has_problem("mirror-failing")?);
+            anyhow::Ok(())
+        };
+        overflow()?;
+        sites.near.edit("rm large; echo 2 >work")?;
+        eventually_ok("a cycle succeeds", WITHIN, || sites.mirror("run")?.ok())?;
+        overflow()?;
+        sites.near.nodes.kill(1)?;
+        sites.far.ctl(&format!("mirror take-over {VOLUME}"))?;
+        ensure!(sites.far.edit("ls; cat work; echo 3 >next; sync next")? == "work\n2\n");
+        Ok(())
+    });
+}
