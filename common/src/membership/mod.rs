@@ -5,7 +5,7 @@
 //!             StartCatchUp           JoinInSync
 //!      out ──────────────▶ catching ────────────▶ in_sync ◀──▶ primary   PromotePrimary
 //!       ▲                     up                     │  ▲
-//!       ├─────────────────────┘ RemoveMember         │  │ MemberBack
+//!       ├─────────────────────┘ RemoveMember         │  │ MemberBack, Recovered
 //!       └────────────────────────────────────────────┤  │
 //!                                                    ▼  │
 //!                                                    held   where in_sync has its least size: the set

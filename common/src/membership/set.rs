@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 pub enum LeaveReason {
     /// Nobody reaches it.
     Lost,
-    /// Its disk failed a flush, or an effect that others applied (R8). It comes back by a catch-up only.
+    /// Its disk failed a flush, or an effect that others applied (R8). It comes back by a catch-up, or by
+    /// `SetChange::Recovered`.
     Failed,
     /// It is too slow (PROTOCOL 38).
     Slow,

@@ -185,6 +185,9 @@ fn the_last_member_stays_and_is_marked() {
     assert!(marked.is_read_only());
     let lost = change(&marked, remove(A, None)).unwrap();
     assert_eq!(change(&lost, SetChange::MemberBack { brick: A }), Err(SetRefusal::HasFailed(A)));
+    assert_eq!(change(&lost, SetChange::Recovered { brick: A }), Ok(set_of(1)));
+    let silent = change(&set_of(1), remove(A, None)).unwrap();
+    assert_eq!(change(&silent, SetChange::Recovered { brick: A }), Err(SetRefusal::NotHeld(A)));
     let handed =
         change(&set_of(2), SetChange::RemoveMember { brick: A, reason: LeaveReason::Failed, successor: Some(B) });
     assert_eq!((handed.clone().unwrap().primary, handed.unwrap().in_sync), (B, vec![B]));

@@ -82,6 +82,11 @@ pub enum SetChange {
         /// The last one in which it was in sync, 0 for none; `None`: it cannot tell whether others have gone on from there.
         in_sync: Option<u64>,
     },
+    /// A member that is held as failed has been reopened on a working disk, and has finished its recovery.
+    Recovered {
+        /// The member.
+        brick: BrickId,
+    },
 }
 
 /// The set after a change that was decided in `epoch`.
@@ -101,6 +106,7 @@ pub fn apply_change(set: &SetMap, epoch: u64, change: &SetChange) -> Result<SetM
         SetChange::StartCatchUp { brick, incarnation } => start_catch_up(&mut next, brick, incarnation)?,
         SetChange::JoinInSync { brick, incarnation } => join(&mut next, brick, incarnation)?,
         SetChange::MemberBack { brick } => member_back(&mut next, brick)?,
+        SetChange::Recovered { brick } => recovered(&mut next, brick)?,
         SetChange::RenewBrick { brick, incarnation, successor } => renew(&mut next, brick, incarnation, successor)?,
         SetChange::ResetSet { from, accept_loss, last_acked_ms } => {
             reset(&mut next, from, accept_loss, last_acked_ms)?;
@@ -245,6 +251,16 @@ fn member_back(set: &mut SetMap, brick: BrickId) -> Result<(), SetRefusal> {
         None => return Err(SetRefusal::NotHeld(brick)),
         Some(LeaveReason::Failed) => return Err(SetRefusal::HasFailed(brick)),
         Some(LeaveReason::Lost | LeaveReason::Slow | LeaveReason::Full | LeaveReason::Differs) => (),
+    }
+    set.held.remove(&brick);
+    Ok(())
+}
+
+/// The set has acknowledged nothing without a held member. If this comes late, after another failure, the member asks for its
+/// removal again and confirms nothing meanwhile.
+fn recovered(set: &mut SetMap, brick: BrickId) -> Result<(), SetRefusal> {
+    if set.held.get(&brick) != Some(&LeaveReason::Failed) {
+        return Err(SetRefusal::NotHeld(brick));
     }
     set.held.remove(&brick);
     Ok(())

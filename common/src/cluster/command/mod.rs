@@ -256,6 +256,9 @@ impl Command {
             Command::CreateVolume(create) if create.bricks.len() > VOLUME_BRICKS_MAX_V5 => 6,
             // What lies on several bricks, and so all that is said of sets.
             Command::CreateVolume(create) if create.replica > 1 => 3,
+            Command::ChangeSet(ChangeSet { change: SetChange::Recovered { .. }, .. }) => {
+                crate::versions::CLUSTER_VERSION_0_5
+            }
             Command::ChangeSet(ChangeSet { change: SetChange::Recall { .. }, .. }) => 5,
             Command::ChangeSet(ChangeSet { change: SetChange::RenewBrick { .. }, .. }) => 4,
             Command::ReplaceBrick(_) | Command::EndReplace(_) | Command::RenewBrick(_) => 4,
