@@ -100,6 +100,7 @@ impl Simulated {
             cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
             lock_key: Arc::default(),
             restore: Arc::default(),
+            retries: Arc::default(),
         }
     }
 }

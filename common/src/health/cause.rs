@@ -65,9 +65,11 @@ causes! {
     Stopped, "stopped", Unavailable, "run 'brickctl volume start VOLUME'";
     NotServed, "not-served", Degraded,
         "mount or repair its disk; if the disk is lost, see 'Replace a failed disk' in docs/operations.md";
-    DiskFailed, "disk-failed", Degraded, "check dmesg, repair or replace the disk, and restart brickd";
+    DiskFailed, "disk-failed", Degraded,
+        "check dmesg, then make room on the disk, mount it again or replace it; the brick returns by itself";
     DiskHangs, "disk-hangs", Degraded, "check dmesg and the disk; the brick returns when the disk responds";
-    ReadErrors, "read-errors", Damaged, "check dmesg and the disk, restore the unreadable files, and restart brickd";
+    ReadErrors, "read-errors", Damaged,
+        "check dmesg and the disk, and restore the unreadable files; the report lasts until the volume is stopped";
     OlderCopy, "older-copy", Degraded, "bring back a brick with the newer data, and wait for the heal";
     Full, "full", ReadOnly, "delete files, grow its file system or add bricks";
     Damaged, "damaged", Damaged,

@@ -98,8 +98,9 @@ impl SetView<'_> {
                     problem.impact = problem.impact.max(self.impact());
                 }
                 if problem.cause == Cause::NotServed && self.set.members.len() == 1 {
-                    // Only replicas are reopened automatically.
-                    problem.fix = "mount or repair its disk, then restart brickd on its node".to_owned();
+                    // Only replicas can be refilled.
+                    problem.fix =
+                        "mount or repair its disk; if the brick does not return, stop and start the volume".to_owned();
                 }
                 problems.push(problem);
             }

@@ -2,7 +2,9 @@
 
 pub mod checksums;
 pub mod conversion;
+pub mod failed_disks;
 pub mod open;
+pub mod retries;
 pub mod slots;
 pub mod snapshots;
 pub mod upkeep;

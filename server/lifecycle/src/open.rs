@@ -190,6 +190,7 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
         Err(error) => {
             let line = format!("{error:#}");
             tracing::error!(volume = %map.name, set = %set.id, "brick is not served: {line}");
+            crate::failed_disks::note_unopened(set, ways);
             Slot::Failed(line)
         }
     };
@@ -249,7 +250,8 @@ pub(super) fn open_set(
         crate::checksums::prepare_for_heal(&mut *store, map, version);
     }
     if set.members.len() > 1 {
-        let (engine, results) = open_member(applied, map, set, member, store, effects, ways)?;
+        let (mut engine, results) = open_member(applied, map, set, member, store, effects, ways)?;
+        engine.note_opened();
         return Ok((engine, [results, lost_writes].concat()));
     }
     store.checksums().set_epochs(None);

@@ -10,6 +10,7 @@
 //! Closing comes first: a process that knows the new epoch would answer for a disk that is not the member's any more (R7).
 //! Opening waits for disks, and comes apart: sets that have lost a member wait for their map.
 
+use crate::failed_disks;
 use crate::open::open_set;
 use crate::ways::Ways;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
@@ -98,18 +99,22 @@ pub fn open_missing(volume: &Volume, node: NodeId, ways: &Ways, is_late: bool) -
         let is_new = |slot: &Slot| matches!(slot, Slot::Failed(why) if why == TO_OPEN);
         let all = state.map.sets.iter().zip(&state.sets);
         let eligible = all.filter(|(set, slot)| set.members.len() > 1 || is_new(slot));
-        let sets: Vec<SetId> = eligible.filter(|(_, slot)| missing(slot)).map(|(set, _)| set.id).collect();
+        let sets: Vec<_> =
+            eligible.filter(|(_, slot)| missing(slot)).map(|(set, slot)| (set.id, is_new(slot))).collect();
         (state.applied, state.map.clone(), sets)
     };
     let mut has_opened = false;
-    for set in sets {
-        has_opened |= open_again(volume, applied, &map, &map.sets[usize::from(set.0)], node, ways);
+    for (set, is_new) in sets {
+        let set = &map.sets[usize::from(set.0)];
+        if is_new || set.member_on(node).is_none_or(|member| failed_disks::may_open(member, ways)) {
+            has_opened |= open_again(volume, applied, &map, set, node, ways);
+        }
     }
     has_opened
 }
 
 fn open_again(volume: &Volume, applied: u64, map: &VolumeMap, set: &SetMap, node: NodeId, ways: &Ways) -> bool {
-    let result = open_set(applied, map, set, node, ways);
+    let result = open_set(applied, map, set, node, ways).inspect_err(|_| failed_disks::note_unopened(set, ways));
     let mut state = volume.lock();
     let wanted = state.map.sets.get(usize::from(set.id.0)).and_then(|set| named(set, node));
     if state.is_stopped || wanted != named(set, node) {

@@ -2,9 +2,9 @@
 //! on timers and the simulator on its own schedule, as they do `recovery::transactions::pass_barriers`,
 //! `recovery::transactions::settle_unfinished`, `stripes::reaper::run` and `rebalance::driver::tick`.
 
-use crate::slots;
 use crate::slots::tell_map;
 use crate::ways::Ways;
+use crate::{failed_disks, slots};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::NodeId;
 use brickfs_common::snapshot::split_name;
@@ -66,12 +66,18 @@ pub fn flush(volume: &Volume) {
 }
 
 /// Opens the bricks that the map has added, and with `retries` also those that failed to open. Asks the manager to
-/// continue without the rest. Call it every second; it waits for disks.
-pub fn open_bricks(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) {
+/// continue without the rest, and closes bricks whose disks have failed. Call it every second; it waits for disks.
+///
+/// Returns whether the volume has to be reopened on this node, for a brick without replicas.
+pub fn open_bricks(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) -> bool {
+    if volume.world().cluster_version() >= CLUSTER_VERSION_0_5 {
+        volume.lock().bricks().for_each(|engine| engine.ask_to_return());
+    }
     if slots::open_missing(volume, node, ways, retries) {
         tell_map(volume);
     }
     slots::give_up_missing(volume, node, ways);
+    failed_disks::tend(volume, node, ways, retries)
 }
 
 /// Takes over the map of the cluster state with the Raft index `applied`. It waits for disks.

@@ -1,6 +1,7 @@
 //! What the host supplies to the bricks that it opens: routes to other nodes and to the manager, clocks and disks.
 
 use crate::open::Machine;
+use crate::retries::Retries;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
 use brickfs_set::replication::{MemberMessage, SetAsk};
@@ -42,6 +43,8 @@ pub struct Ways {
     pub notes: PathBuf,
     /// To its clocks and disks.
     pub machine: Arc<dyn Machine>,
+    /// When failed bricks are reopened.
+    pub retries: Arc<Retries>,
     /// See `World::cluster_version`.
     pub cluster_version: Arc<AtomicU32>,
     /// See `World::lock_key`.

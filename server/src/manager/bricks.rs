@@ -111,7 +111,7 @@ impl Bricks {
     }
 
     /// Tells the host whether the other one of two nodes has the only vote and is lost, and tells the node which
-    /// replicas are not served, until it is dropped.
+    /// replicas are not served, until it is dropped. Also reopens the volumes that ask for it.
     pub async fn mind_voter(self: Arc<Self>, node: Arc<Node>) {
         let mut ticks = every(VOTER_INTERVAL);
         loop {
@@ -122,6 +122,17 @@ impl Bricks {
             };
             self.host.note_voter_lost(is_lost);
             node.unserved.send_replace(self.host.unserved_replicas());
+            self.reopen_recovered();
+        }
+    }
+
+    fn reopen_recovered(&self) {
+        let followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(state) = &followed.state else { return };
+        for volume in self.host.due_for_reopening().into_iter().filter_map(|id| state.volume_by_id(id)) {
+            tracing::info!(volume = volume.map.name, "a disk works again: reopening the volume's bricks on this node");
+            self.host.stop_to_reopen(volume.map.id);
+            self.host.start_volume(state.applied, volume.map.clone(), state.nodes.len() == 2);
         }
     }
 

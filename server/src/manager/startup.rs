@@ -315,6 +315,7 @@ impl Opened {
             cluster_version: Arc::default(),
             lock_key: Arc::default(),
             restore: Arc::default(),
+            retries: Arc::default(),
         }
     }
 

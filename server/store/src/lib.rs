@@ -12,6 +12,7 @@ pub mod barrier_stamp;
 pub mod checksums;
 mod commit_stamp;
 pub mod condition;
+pub mod disk_test;
 mod feed;
 pub mod files;
 pub mod format;

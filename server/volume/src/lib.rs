@@ -40,7 +40,7 @@ use brickfs_set::Stop;
 use brickfs_set::leases::Leases;
 pub use peer_call::{PeerCall, PeerReply};
 pub use request::{Ask, Ran};
-pub use state::{Slot, State, TO_OPEN};
+pub use state::{RELEASED, Slot, State, TO_OPEN};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub use world::{AskNode, BoxFuture, Propose, World};

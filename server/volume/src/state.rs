@@ -34,6 +34,9 @@ use std::sync::Arc;
 /// Of a slot whose brick nobody has tried to open yet.
 pub const TO_OPEN: &str = "it is about to be opened";
 
+/// Of a slot whose brick was closed because of its disk.
+pub const RELEASED: &str = "it has failed and is released until it can store data again; check the disk";
+
 /// A set of the volume as this node has it.
 pub enum Slot {
     /// Its brick is open.
@@ -42,6 +45,13 @@ pub enum Slot {
     Failed(String),
     /// Its brick is on another node.
     Elsewhere,
+}
+
+impl Slot {
+    /// Whether its brick was closed because of its disk.
+    pub fn is_released(&self) -> bool {
+        matches!(self, Slot::Failed(why) if why == RELEASED)
+    }
 }
 
 /// What the volume's lock guards.

@@ -40,7 +40,7 @@ fn data_that_a_disk_has_failed_to_store_is_healed_from_the_other_replicas() {
             stage.run(fsync(file));
             assert!(!stage.in_sync(0).contains(&node), "{failure:?} on node {node}");
             stage.fail_disk(node, 0, None);
-            stage.restart(node);
+            stage.until(|| stage.in_sync(0).contains(&node));
             stage.rest();
             // The oracle compares the replicas. Without its page cache, this one shows what its disk has.
             stage.lose_power(node, Kept::Nothing);
@@ -113,4 +113,68 @@ fn a_bad_sector_in_the_log_keeps_a_brick_closed_only_if_it_holds_records() {
         stage.restart(0);
         assert!(stage.find(name).is_ok());
     });
+}
+
+fn is_released(stage: &Stage, node: usize) -> bool {
+    stage.process(node).server().is_some_and(|server| server.volume.lock().sets[0].is_released())
+}
+
+#[test]
+fn a_replica_that_keeps_failing_is_reopened_less_and_less_often() {
+    play(volume(1, 2), |stage| {
+        let file = stage.create(stage.name(ROOT, 0));
+        for pause_ms in [10_000, 20_000, 40_000] {
+            stage.run(write(file, 0, b"data"));
+            stage.fail_disk(1, 0, Some(Failure::Syncs));
+            stage.run(fsync(file));
+            stage.until(|| is_released(stage, 1));
+            stage.fail_disk(1, 0, None);
+            stage.sleep(pause_ms - 4_000);
+            assert!(is_released(stage, 1), "before {pause_ms} ms");
+            stage.sleep(7_000);
+            assert!(!is_released(stage, 1), "after {pause_ms} ms");
+            stage.rest();
+        }
+    });
+}
+
+#[test]
+fn a_failed_replica_stays_released_while_its_disk_is_full() {
+    play(volume(1, 2), |stage| {
+        let file = stage.create(stage.name(ROOT, 0));
+        stage.run(write(file, 0, b"data"));
+        stage.fail_disk(1, 0, Some(Failure::Syncs));
+        stage.run(fsync(file));
+        stage.until(|| is_released(stage, 1));
+        stage.fail_disk(1, 0, None);
+        stage.fill_disk(1, 0, Some(0));
+        stage.sleep(20_000);
+        assert!(is_released(stage, 1));
+        stage.fill_disk(1, 0, None);
+        stage.until(|| stage.in_sync(0).len() == 2);
+    });
+}
+
+#[test] // R8, PROTOCOL 23
+fn a_held_replica_returns_although_no_other_can_catch_up() {
+    for (replicas, node) in [(2, 0), (3, 0), (3, 1)] {
+        play(volume(1, replicas), |stage| {
+            let file = stage.create(stage.name(ROOT, 0));
+            stage.kill(replicas - 1);
+            stage.run(write(file, 0, b"old"));
+            let before = stage.run(fsync(file)).loss;
+            stage.run(write(file, 0, b"new"));
+            stage.fail_disk(node, 0, Some(Failure::Syncs));
+            stage.cluster.manager.note_power_loss(node);
+            stage.run_flushes(true);
+            stage.until(|| stage.map().sets[0].is_read_only());
+            stage.fail_disk(node, 0, None);
+            stage.until(|| !stage.map().sets[0].is_read_only());
+            stage.settle();
+            let is_loss_reported = stage.run(fsync(file)).loss != before;
+            assert_eq!(is_loss_reported, replicas == 2);
+            assert_eq!(stage.read(file), if is_loss_reported { b"old" } else { b"new" });
+            stage.mkdir(stage.name(ROOT, 0));
+        });
+    }
 }

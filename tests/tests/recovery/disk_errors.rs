@@ -108,12 +108,28 @@ fn fsync_reports_each_failed_write_back_after_a_restart() {
 }
 
 #[test]
+fn a_brick_without_replicas_returns_by_itself_without_the_pages_that_its_disk_lacks() {
+    case(LOOP_MOUNT, |case| {
+        let thin = Thin::start(case, 1, "")?;
+        thin.write_in_vain(2)?;
+        thin.volume_sync_fails()?;
+        thin.repair_disk()?;
+        thin.volume.wait_whole(2)?;
+        ensure!(thin.file.sync_all().is_err(), "fsync succeeds for the lost write");
+        ensure!(fs::read(thin.on_brick())?[0] != 2, "the brick serves pages that its disk does not have");
+        Ok(thin.file.write_all_at(&vec![1; FILE_BYTES], 0).and_then(|()| thin.file.sync_all())?)
+    });
+}
+
+#[test]
 fn a_replica_is_healed_on_its_disk_after_a_failed_write_back() {
     case(LOOP_MOUNT, |case| {
         let mut thin = Thin::start(case, 3, "")?;
         thin.write_in_vain(2)?;
         thin.file.sync_all()?;
-        thin.restart_after_failure()?;
+        eventually_ok("the brick fails", WITHIN, || thin.brick_error())?;
+        thin.repair_disk()?;
+        thin.consume_error();
         thin.volume.wait_whole(2)?;
         let expected = fs::read(thin.mount.path().join("file"))?;
         thin.volume.nodes.stop(1)?;
@@ -154,13 +170,15 @@ fn a_flush_finds_errors_that_syncfs_hides_on_old_kernels() {
 }
 
 #[test]
-fn the_status_shows_a_dead_disk_as_soon_as_a_call_has_failed() {
+fn a_dead_disk_shows_as_soon_as_a_call_has_failed_and_can_be_mounted_again() {
     case(LOOP_MOUNT, |case| {
         let thin = Thin::start(case, 1, "")?;
         thin.disk.lose_power()?;
         ensure!(fs::create_dir(thin.mount.path().join("new")).is_err());
         ensure!(thin.brick_error()?.contains("check the disk"));
-        Ok(())
+        eventually_ok("brickd has released the disk", WITHIN, || thin.disk.mount_again())?;
+        thin.volume.wait_whole(2)?;
+        Ok(fs::create_dir(thin.mount.path().join("later"))?)
     });
 }
 

@@ -6,6 +6,7 @@ mod checksums;
 mod client_failures;
 mod conformance;
 mod disk_isolation;
+mod disk_swaps;
 mod edited_bricks;
 mod failover;
 mod fairness;

@@ -1,9 +1,11 @@
 //! What a set does when its disk fails (R8; PROTOCOL 23). A replica leaves the set, and clients retry on its successor. A
-//! brick without a successor stays, answers reads and refuses changes.
+//! brick without a successor stays, answers reads and refuses changes. `lifecycle::failed_disks` closes and reopens them.
 
 use super::Replica;
 use crate::{SetEngine, Stop};
 use brickfs_common::errno::Errno;
+use brickfs_common::membership::set::LeaveReason;
+use brickfs_common::membership::transition::SetChange;
 use brickfs_records::effect::Note;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -34,12 +36,53 @@ pub(super) struct Failures {
     pub log: Option<Errno>,
     pub read: ReadError,
     tested_at: Option<Instant>,
+    /// The set holds this replica for a failure from before it was opened.
+    is_returning: bool,
 }
 
 impl SetEngine {
     /// Whether the disk may have lost changes, so that the brick takes no more.
     pub fn has_failed(&self) -> bool {
         self.replication.failures.fatal.is_some()
+    }
+
+    fn is_held_as_failed(&self) -> bool {
+        self.replica().is_some_and(|it| it.member.map().held.get(&it.me) == Some(&LeaveReason::Failed))
+    }
+
+    fn is_recovered(&self) -> bool {
+        !self.has_failed() && self.replica().is_some_and(|it| !it.is_to_be_made_good() && !it.torn.is_torn())
+    }
+
+    /// Whether only a reopening brings the brick back. A backup may know of its failure just from the map, because the primary
+    /// judges the effects that it refuses.
+    pub fn needs_reopening(&self) -> bool {
+        self.has_failed() || self.is_held_as_failed() && self.is_recovered() && !self.replication.failures.is_returning
+    }
+
+    /// Call it once the replica has been started.
+    pub fn note_opened(&mut self) {
+        self.replication.failures.is_returning = self.is_held_as_failed();
+    }
+
+    /// Asks the cluster to end the hold on a reopened replica that has recovered. Call it regularly from cluster version 9.
+    pub fn ask_to_return(&mut self) {
+        let is_returning = self.replication.failures.is_returning && self.is_held_as_failed();
+        self.replication.failures.is_returning = is_returning;
+        if let Some(replica) = self.replica().filter(|_| is_returning && self.is_recovered()) {
+            replica.around.ask(replica.member.map().epoch, SetChange::Recovered { brick: replica.me });
+        }
+    }
+
+    /// Fails the brick if its own test confirms a failed probe. The last replica stays in service while it `is_readable`, so
+    /// that it can be copied.
+    pub fn confirm_failed_probe(&mut self, is_readable: bool) {
+        if !self.has_failed()
+            && (!is_readable || self.has_successor())
+            && let Err(error) = self.store.check_disk()
+        {
+            self.leave("the disk", error);
+        }
     }
 
     /// Where reads record their errors.
@@ -69,7 +112,7 @@ impl SetEngine {
     pub fn fail(&mut self, what: &str, error: Errno) {
         if !self.has_failed() {
             tracing::error!(set = %self.id, "{what} failed ({error}): this brick accepts no more changes");
-            let reason = format!("{what} failed ({error}): read-only; check the disk and restart brickd");
+            let reason = format!("{what} failed ({error}): read-only; check the disk");
             self.replication.failures.fatal = Some(reason);
         }
     }

@@ -178,6 +178,11 @@ impl Host {
         self.stop_volume(id);
     }
 
+    /// The volumes that have to be reopened, because the disk of a brick without replicas works again.
+    pub fn due_for_reopening(&self) -> Vec<VolumeId> {
+        lock(&self.table).started.values().filter(|it| it.is_due_for_reopening()).map(|it| it.id).collect()
+    }
+
     /// Waits for what the functions above have begun, for one volume or for all. Returns the reason if
     /// it gives up on a volume.
     pub fn settle(&self, only: Option<VolumeId>) -> Option<Unsettled> {

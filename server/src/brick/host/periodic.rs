@@ -46,7 +46,9 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     });
     timers.every_or_at_new_map(TICK, |served, shard, count| {
         let _reopening = lock(&shard.reopening);
-        upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count.is_multiple_of(RETRY_TICKS));
+        if upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count.is_multiple_of(RETRY_TICKS)) {
+            served.request_reopening();
+        }
         let unopened = slots::unopened(&shard.volume);
         *lock(&shard.unopened) = unopened;
     });

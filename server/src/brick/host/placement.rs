@@ -8,7 +8,7 @@
 //! first shard, until the next time.
 
 use super::{Shard, lock};
-use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::fop::CallHeader;
 use brickfs_common::ids::{ClientId, NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
@@ -30,7 +30,9 @@ pub(super) struct Placement {
 
 /// The device of each set's brick from set `first` on, if this node has one. Waits for their disks.
 fn devices_of(map: &VolumeMap, node: NodeId, first: usize) -> Vec<Option<u64>> {
-    map.sets.iter().skip(first).map(|set| device_of(set.member_on(node)?.path.as_ref()).ok()).collect()
+    // A replica whose disk is missing may return on any device, so it gets a number that no device has.
+    let unknown = |set: &SetMap| (set.members.len() > 1).then_some(u64::MAX - u64::from(set.id.0));
+    map.sets.iter().skip(first).map(|set| device_of(set.member_on(node)?.path.as_ref()).ok().or(unknown(set))).collect()
 }
 
 impl Placement {
@@ -80,7 +82,7 @@ impl Placement {
         lock(&self.shards).get(usize::from(set.0)).copied().unwrap_or(0)
     }
 
-    /// Tells all shards which unreplicated bricks have not opened. Those stay closed, so no fsync should wait for them.
+    /// Tells all shards which unreplicated bricks have not opened. Those stay closed in this run, so no fsync should wait for them.
     pub fn share_failures(&self, map: &VolumeMap, shards: &[Arc<Shard>]) {
         for set in map.live_sets().filter(|set| set.members.len() == 1) {
             let at = usize::from(set.id.0);

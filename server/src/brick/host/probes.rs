@@ -1,7 +1,7 @@
 //! Tests the disks of a shard regularly, so that a failure shows even while no program uses the volume.
 //!
-//! A probe runs without the volume's lock, and its result only goes into the status. A replica leaves its set when it
-//! fails a real request. So a set whose disks all fail while it is idle needs no reset afterwards.
+//! A probe runs without the volume's lock. If it fails, the brick tests its own descriptors, so that an idle brick releases a
+//! failed disk too.
 
 use super::lock;
 use brickfs_common::errno::Errno;
@@ -9,6 +9,7 @@ use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::SetId;
 use brickfs_host::file_system::{self, Hazard};
 use brickfs_set::replication::status::report_if_emptied;
+use brickfs_store::disk_test::{DiskState, test_disk};
 use brickfs_store::format::{DOT_DIR, has_cluster_9};
 use brickfs_volume::Volume;
 use rustix::fs::{Mode, OFlags};
@@ -50,8 +51,16 @@ impl Probes {
                     None => lock(&self.faults).remove(&set),
                 };
             }
+            if lock(&self.faults).contains_key(&set) {
+                confirm(volume, set, &path);
+            }
             *lock(&self.running) = None;
         }
+    }
+
+    /// Whether a probe is waiting for a disk.
+    pub(super) fn is_running(&self) -> bool {
+        lock(&self.running).is_some()
     }
 
     fn read_settings(&self, set: SetId, brick: &Path) {
@@ -75,6 +84,17 @@ impl Probes {
         let hangs = lock(&self.running).is_some_and(|(probed, since)| probed == set && since.elapsed() >= HANGS_AFTER);
         if hangs { Some(not_responding()) } else { lock(&self.faults).get(&set).cloned() }
     }
+}
+
+/// Passes a failed probe on to the brick.
+fn confirm(volume: &Volume, set: SetId, path: &Path) {
+    let mut state = volume.lock();
+    let Some(engine) = state.brick(set).filter(|engine| !engine.has_failed()) else { return };
+    let replica = engine.replaceable_brick().map(|(brick, _)| brick);
+    let Some(brick) = replica.or(state.map.sets.get(usize::from(set.0)).map(|set| set.primary)) else { return };
+    drop(state);
+    let is_readable = matches!(test_disk(path, brick), DiskState::Working | DiskState::Unwritable);
+    volume.lock().brick(set).into_iter().for_each(|engine| engine.confirm_failed_probe(is_readable));
 }
 
 pub(super) fn not_responding() -> Fault {

@@ -64,6 +64,8 @@ pub struct Served {
     progress: Condvar,
     /// Set under the lock of `life`.
     is_stopped: AtomicBool,
+    /// The disk of a brick without replicas works again.
+    wants_reopening: AtomicBool,
     /// Signals that clients need news, or that the volume is stopped.
     changes: watch::Sender<()>,
 }
@@ -126,6 +128,7 @@ impl Served {
             life: Mutex::new(life),
             progress: Condvar::new(),
             is_stopped: AtomicBool::new(false),
+            wants_reopening: AtomicBool::new(false),
             changes: watch::Sender::new(()),
         });
         served.on_thread(move |served| {
@@ -301,6 +304,16 @@ impl Served {
 
     pub(super) fn has_panicked(&self, index: usize) -> bool {
         lock(&self.life).followers[index].has_panicked
+    }
+
+    pub(super) fn request_reopening(&self) {
+        self.wants_reopening.store(true, Ordering::Relaxed);
+    }
+
+    /// A shard that hangs would not close, and the others would stay closed until it does.
+    pub(super) fn is_due_for_reopening(&self) -> bool {
+        let hangs = |shard: &Arc<Shard>| shard.health.is_stalled() || shard.probes.is_running();
+        self.wants_reopening.load(Ordering::Relaxed) && !self.shards().iter().any(hangs)
     }
 
     pub(super) fn is_open(&self) -> bool {

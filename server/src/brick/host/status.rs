@@ -21,6 +21,7 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot) -> Option<Br
             status.faults.extend(status.jobs.iter().filter_map(JobStatus::fault));
             status.set_faults.extend(lost::faults(engine));
         }
+        Slot::Failed(reason) if slot.is_released() => status.take_offline(Fault::new(Cause::DiskFailed, reason)),
         Slot::Failed(reason) => status.take_offline(Fault::new(Cause::NotServed, reason)),
         Slot::Elsewhere => return None,
     }

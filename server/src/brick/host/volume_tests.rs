@@ -76,6 +76,7 @@ pub fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         cluster_version: Arc::new(brickfs_common::cluster::state::CLUSTER_VERSION.into()),
         lock_key: Arc::default(),
         restore: Arc::default(),
+        retries: Arc::default(),
     }
 }
 

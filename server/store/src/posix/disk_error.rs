@@ -1,7 +1,7 @@
 //! Remembers that a brick's disk has failed to store something (R8).
 //!
 //! Linux reports a failed write-back once. It then keeps the unwritten pages in its cache as if they were on the disk. So
-//! the first error fails all later syncs of this process, and leaves a marker for the next one. That process drops the cached
+//! the first error fails all later syncs of the open brick, and leaves a marker. The next opening drops the cached
 //! pages and recovers the brick as after a power loss: replicas heal it, and mounts report their unsynced writes as lost.
 //!
 //! The marker is an empty file. It is stored in the node's state directory and on the brick, because either disk may refuse.
@@ -29,14 +29,17 @@ impl DiskError {
     /// Prepares the recovery from an earlier process's error, if there was one. Call it before anything reads the brick.
     /// `notes` is the node's directory of notes on its bricks.
     pub fn recover(member: &MemberMap, notes: &Path) -> anyhow::Result<DiskError> {
-        let marker = notes.join(format!("{}-{}.disk-error", member.brick, member.incarnation));
-        DiskError::recover_at(Path::new(&member.path), marker)
+        DiskError::recover_at(Path::new(&member.path), markers_of(member, notes))
             .with_context(|| format!("cannot recover {} from a disk error", member.path))
     }
 
-    fn recover_at(brick: &Path, marker_on_node: PathBuf) -> io::Result<DiskError> {
+    /// Makes the next opening of a brick recover from a disk error.
+    pub fn mark(member: &MemberMap, notes: &Path) -> io::Result<()> {
+        create_markers(&markers_of(member, notes))
+    }
+
+    fn recover_at(brick: &Path, markers: Vec<PathBuf>) -> io::Result<DiskError> {
         let dot = brick.join(DOT_DIR);
-        let markers = vec![marker_on_node, dot.join("disk-error")];
         if fs::exists(&markers[0])? || fs::exists(&markers[1])? {
             tracing::warn!(brick = %brick.display(), "the disk has failed before: recovering as after a power loss");
             match_cache_to_disk(&dot)?;
@@ -51,10 +54,10 @@ impl DiskError {
         let mut first = lock(&self.first);
         if let (None, Err(error)) = (*first, result) {
             *first = Some(error);
-            let stored: Vec<io::Result<()>> = self.markers.iter().map(|marker| create_marker(marker)).collect();
-            if let [Err(cause), Err(_)] = &stored[..] {
+            if let Err(cause) = create_markers(&self.markers) {
                 tracing::error!(
-                    "cannot record the disk error ({cause}): reboot this node instead of restarting brickd"
+                    "cannot record the disk error ({cause}): make room in the state directory, or reboot this node; \
+                     until then, brickd must keep running"
                 );
             }
         }
@@ -65,6 +68,16 @@ impl DiskError {
 /// For locks whose value no panic can leave half changed.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn markers_of(member: &MemberMap, notes: &Path) -> Vec<PathBuf> {
+    let on_node = notes.join(format!("{}-{}.disk-error", member.brick, member.incarnation));
+    vec![on_node, Path::new(&member.path).join(DOT_DIR).join("disk-error")]
+}
+
+/// Tries all of them. One is enough.
+fn create_markers(markers: &[PathBuf]) -> io::Result<()> {
+    markers.iter().map(|marker| create_marker(marker)).reduce(Result::or).unwrap_or(Ok(()))
 }
 
 /// Needs no sync: a reboot counts as a power loss anyway, because a failed brick never records a clean shutdown.
@@ -82,11 +95,12 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Writes the log again and drops the cached file data. Otherwise a heal would compare pages that the disk does not have.
+/// Writes the log again and drops the cached file data, checksums and change index. Otherwise a heal would compare pages
+/// that the disk does not have.
 fn match_cache_to_disk(dot: &Path) -> io::Result<()> {
     // Only clean pages can be dropped. An error here belongs to the loss that is being recovered.
     fs::flush_file_system(&File::open(dot)?).ok();
-    for dir in ["handles", "orphans"] {
+    for dir in ["handles", "orphans", "ledger", "index"] {
         each_file(&dot.join(dir), &|path| {
             let file = File::open(path)?;
             // Consumes the old error, which would otherwise fail the brick again at the file's next fsync.

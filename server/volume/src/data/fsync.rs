@@ -94,7 +94,11 @@ async fn flush_elsewhere(volume: &Volume, set: SetId, is_directory: bool) -> Res
 }
 
 fn unflushed_elsewhere(state: &mut State, set: SetId, is_directory: bool) -> Result<Vec<(SetId, u64)>, Stop> {
-    let elsewhere: Vec<SetId> = state.map.sets_in_use().filter(|other| !state.is_here(*other)).collect();
+    // A released brick may have lost a name above the object, so it is asked too, and fails.
+    let is_asked = |other: &SetId| {
+        !state.is_here(*other) || state.sets.get(usize::from(other.0)).is_some_and(|slot| slot.is_released())
+    };
+    let elsewhere: Vec<SetId> = state.map.sets_in_use().filter(is_asked).collect();
     let unflushed = durability::unflushed_homes(state.set(set)?);
     let needed = elsewhere.into_iter().filter(|other| is_directory || unflushed.contains_key(other));
     Ok(needed.map(|other| (other, unflushed.get(&other).copied().unwrap_or(0))).collect())
