@@ -16,6 +16,10 @@ const ATTEMPTS: usize = 20;
 pub fn start(cluster: &Cluster, set: SetId, from: usize, to: usize) -> bool {
     let ((version, map), index) = (cluster.manager.map(), usize::from(set.0));
     let Some(old) = map.sets[index].member_on(node_id(from)) else { return false };
+    if from == to && map.sets[index].in_sync.contains(&old.brick) {
+        // The host would serve the new brick as if on another node, and the simulator has no host.
+        return false;
+    }
     // The map's version sets the ID and the path apart from those of the node's earlier bricks.
     let (mut brick, path) = (manager::brick_id(to, index), brick_path(to, index).with_extension(version.to_string()));
     brick.0[8..].copy_from_slice(&version.to_be_bytes());

@@ -81,8 +81,8 @@ pub enum SetRefusal {
     SameNode(BrickId),
     /// A node that would have to serve both.
     #[error(
-        "the new brick would share a node with brick {0}, which is in sync; a node serves one brick per set, so \
-         the set would lose a replica during the copy: choose a brick on another node"
+        "the new brick would share a node with brick {0}, which is in sync; that needs cluster version 9: \
+         upgrade all nodes, or choose a brick on another node"
     )]
     OneOfANode(BrickId),
     /// All in sync are lost or broken.

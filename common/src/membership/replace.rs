@@ -8,8 +8,8 @@
 //!   end_replace: the incoming one goes, nothing else has changed
 //! ```
 //!
-//! A node serves one brick of a set. So a brick on the node of the former one takes the place at once, as one that is out,
-//! and only where the former one is not in sync.
+//! A brick on the node of the former one takes the place at once, as one that is out, if the former one is not in sync.
+//! Otherwise that node serves both for a while, which needs cluster version 9 (`begin_replace_on_any_node`).
 //!
 //! Until it has joined it counts for nothing: not for the least size of in_sync, not as one that may lead. The primary
 //! waits for it as for any joiner from before its join is asked for (PROTOCOL 18), so when it takes the place it has all
@@ -55,6 +55,25 @@ pub fn begin_replace(set: &SetMap, old: BrickId, new: MemberMap, now_ms: u64) ->
     }
     next.check();
     Ok(next)
+}
+
+/// Like `begin_replace`, but the new brick may share its node with the in-sync brick that it replaces.
+pub(crate) fn begin_replace_on_any_node(
+    set: &SetMap,
+    old: BrickId,
+    new: MemberMap,
+    now_ms: u64,
+) -> Result<SetMap, SetRefusal> {
+    match begin_replace(set, old, new.clone(), now_ms) {
+        Err(SetRefusal::OneOfANode(_)) => {
+            let mut next = set.clone();
+            next.fresh.insert(new.brick);
+            next.incoming = Some(Incoming { member: new, replaces: old, since_ms: now_ms });
+            next.check();
+            Ok(next)
+        }
+        decided => decided,
+    }
 }
 
 /// The set without the brick that was to take this member's place. The epoch ends, and with it a join that may be on its

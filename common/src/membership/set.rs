@@ -96,7 +96,7 @@ impl SetMap {
         self.bricks().find(|member| member.brick == brick)
     }
 
-    /// The brick on a node: a set has one there at most.
+    /// The brick on a node: a set has one member there at most. If its replacement is there too, this is the member.
     pub fn member_on(&self, node: NodeId) -> Option<&MemberMap> {
         self.bricks().find(|member| member.node == node)
     }

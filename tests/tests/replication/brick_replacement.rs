@@ -98,7 +98,6 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
             ([site.named(1, 9), new.clone()], "is not part of volume"),
             ([site.named(1, 9), site.named(2, 2)], "is not part of volume"),
             ([old.clone(), site.named(2, 3)], "has no brick of this set"),
-            ([old.clone(), site.named(1, 3)], "a node serves one brick"),
             ([old.clone(), old.clone()], "reset-brick"),
             ([old.clone(), brick_on(3, &site.dir)], "not empty"),
         ] {

@@ -7,8 +7,9 @@ use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{BrickId, VolumeId};
 use crate::membership::left::note_left;
-use crate::membership::replace::{begin_replace, end_replace};
+use crate::membership::replace::{begin_replace, begin_replace_on_any_node, end_replace};
 use crate::membership::transition::{SetChange, SetRefusal, apply_change};
+use crate::versions::CLUSTER_VERSION_0_5;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -63,11 +64,12 @@ pub(super) fn begin(state: &mut ClusterState, replace: &ReplaceBrick) -> Result<
     let NewBrick { brick, node, ref path, .. } = replace.new;
     let node_name = state.nodes.get(&node).map(|node| node.name.clone()).unwrap_or_default();
     let new = MemberMap { brick, incarnation: 1, node, node_name, path: path.clone() };
+    let start = if state.cluster_version >= CLUSTER_VERSION_0_5 { begin_replace_on_any_node } else { begin_replace };
     change_set(state, &replace.old, |volume, set| {
         if !volume.started {
             return Err(Refusal::NotStarted(volume.map.name.clone()));
         }
-        let next = begin_replace(set, replace.old.brick, new, replace.old.now_ms);
+        let next = start(set, replace.old.brick, new, replace.old.now_ms);
         let mut next = next.map_err(|reason| refused(volume, set, reason))?;
         note_left(set, &mut next, None, replace.old.now_ms);
         Ok(next)
@@ -142,6 +144,17 @@ mod tests {
         assert!(refused(&one, &Command::RenewBrick(at(1))).contains("not replicated"));
         let old = ClusterState { cluster_version: 3, ..state };
         assert!(refused(&old, &Command::RenewBrick(at(1))).contains("cluster version"));
+    }
+
+    #[test]
+    fn a_brick_stays_in_sync_while_its_own_node_fills_its_replacement() {
+        let at_version =
+            |cluster_version| apply(&ClusterState { cluster_version, ..state(2) }, &replace(1, brick(3, 1)));
+        assert!(at_version(8).unwrap_err().to_string().contains("cluster version 9"));
+        let next = at_version(9).unwrap();
+        let set = &next.volumes["v"].map.sets[0];
+        assert!(set.is_whole() && set.incoming.is_some());
+        assert_eq!(set.member_on(node(1)).unwrap().brick, BrickId([1; 16]));
     }
 
     #[test]

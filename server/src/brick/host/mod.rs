@@ -7,6 +7,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `served` | opens a volume, brings its shards to each new map, and closes it |
+//! | `annexes` | serves a brick that is to replace another one of this node |
 //! | `placement` | decides which sets belong to which shard |
 //! | `leases` | keeps a client's lease in the shards that get none of its calls |
 //! | `shard` | the ways into a shard: replication messages, calls of other sets, questions of the manager |
@@ -18,6 +19,7 @@
 //! No lock that shards share is held during I/O or while waiting for a `Volume`, so a disk that hangs blocks only the
 //! threads of its shard. `Host::table` is locked before `Served::life`.
 
+mod annexes;
 pub mod closed;
 pub mod inquiries;
 mod leases;
@@ -48,7 +50,7 @@ use brickfs_common::cluster::internal::is_internal;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::fop::{Hello, VolumeNews};
-use brickfs_common::ids::{ClusterId, GrantKey, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{BrickId, ClusterId, GrantKey, NodeId, SetId, VolumeId};
 use brickfs_common::open_files::HAS_PAGED_HANDSHAKES;
 use brickfs_common::quota::report::HAS_QUOTAS;
 use brickfs_common::snapshot::serving::add_standbys;
@@ -91,7 +93,9 @@ struct Context {
 struct Table {
     /// The started volumes, including those that are still being opened.
     started: HashMap<VolumeId, Arc<Served>>,
-    /// Stopped volumes whose bricks may still be open.
+    /// The bricks that are to replace others of this node.
+    annexes: HashMap<BrickId, Arc<Served>>,
+    /// Stopped volumes and annexes whose bricks may still be open.
     closing: Vec<Arc<Served>>,
 }
 
@@ -154,13 +158,17 @@ impl Host {
     pub fn start_volume(&self, applied: u64, map: VolumeMap, is_pair: bool) {
         let mut table = lock(&self.table);
         table.closing.retain(|served| !served.is_closed());
+        annexes::follow(&mut table, &self.context, applied, &map);
         let served = Served::start(&self.context, (applied, map), is_pair, table.closing.clone());
         table.started.insert(served.id, served);
     }
 
     /// Begins to take over a changed map.
     pub fn update_map(&self, applied: u64, map: VolumeMap) {
-        lock(&self.table).started.get(&map.id).into_iter().for_each(|served| served.update(applied, map.clone()));
+        let mut table = lock(&self.table);
+        let Some(served) = table.started.get(&map.id).cloned() else { return };
+        annexes::follow(&mut table, &self.context, applied, &map);
+        served.update(applied, map);
     }
 
     /// Begins to close a volume's bricks. Its sessions fail from then on.
@@ -168,6 +176,7 @@ impl Host {
         let mut table = lock(&self.table);
         let Some(served) = table.started.remove(&id) else { return };
         served.stop();
+        annexes::stop(&mut table, id, &[]);
         table.closing.retain(|served| !served.is_closed());
         table.closing.push(served);
     }
@@ -187,7 +196,7 @@ impl Host {
     /// it gives up on a volume.
     pub fn settle(&self, only: Option<VolumeId>) -> Option<Unsettled> {
         let table = lock(&self.table);
-        let all = table.closing.iter().chain(table.started.values());
+        let all = table.closing.iter().chain(table.started.values()).chain(table.annexes.values());
         let awaited: Vec<_> = all.filter(|served| only.is_none_or(|id| id == served.id)).cloned().collect();
         drop(table);
         awaited.iter().filter_map(|served| served.settle()).max()
@@ -264,6 +273,13 @@ impl Host {
         lock(&self.table).started.get(&id).filter(|served| served.is_open()).cloned()
     }
 
+    /// The same, or its annex if the brick has one.
+    fn served_with(&self, id: VolumeId, brick: BrickId) -> Option<Arc<Served>> {
+        let table = lock(&self.table);
+        let served = table.annexes.get(&brick).or_else(|| table.started.get(&id));
+        served.filter(|served| served.id == id && served.is_open()).cloned()
+    }
+
     /// The volume that a handshake names. The error is a line for the client's user.
     pub fn find_volume(&self, hello: &Hello) -> Result<Arc<Served>, String> {
         let table = lock(&self.table);
@@ -330,7 +346,7 @@ impl Host {
 
     /// Queues a message for a replica on this node, or drops it. This never blocks.
     pub fn on_member_message(&self, message: MemberMessage, bytes: usize) {
-        if let Some(served) = self.served(message.volume) {
+        if let Some(served) = self.served_with(message.volume, message.to) {
             served.shard_of(message.set).on_member_message(message, bytes);
         }
     }

@@ -68,7 +68,7 @@ impl Host {
 
     /// Answers what `volume heal` asks of a brick of this node. May take seconds.
     pub fn answer_heal(&self, id: VolumeId, set: SetId, brick: BrickId, question: Question) -> Result<Answer, Stop> {
-        let served = self.served(id).ok_or(Stop::UNAVAILABLE)?;
+        let served = self.served_with(id, brick).ok_or(Stop::UNAVAILABLE)?;
         let (shard, is_short) = (served.shard_of(set), matches!(question, Question::Health));
         let answer = move |volume: &Volume| inspect::answer_heal(volume, set, brick, question);
         match is_short || shard.health.is_stalled() {
@@ -106,7 +106,13 @@ impl Host {
 
     /// The bricks of a served volume.
     pub fn volume_status(&self, id: VolumeId) -> Vec<BrickStatus> {
-        let (Some(served), node) = (self.served(id), self.node()) else { return Vec::new() };
+        let annexes: Vec<_> =
+            lock(&self.table).annexes.values().filter(|it| it.id == id && it.is_open()).cloned().collect();
+        self.served(id).iter().chain(&annexes).flat_map(|served| Host::bricks_of(served)).collect()
+    }
+
+    fn bricks_of(served: &Served) -> Vec<BrickStatus> {
+        let node = served.context.node;
         let (answers, map) = (served.ask_all(move |volume| statuses(node, volume)), served.newest_map());
         let silent = map.sets.iter().filter(|set| answers[served.index_of(set.id)].is_none());
         let mut bricks: Vec<BrickStatus> =

@@ -60,6 +60,8 @@ pub struct Served {
     /// Set when the bricks are open. Never empty.
     shards: OnceLock<Vec<Arc<Shard>>>,
     life: Mutex<Life>,
+    /// The annexes that are closing a brick which has joined its set.
+    joined: Mutex<Vec<(SetId, Arc<Served>)>>,
     /// Signals the end of each step.
     progress: Condvar,
     /// Set under the lock of `life`.
@@ -126,6 +128,7 @@ impl Served {
             placement: OnceLock::new(),
             shards: OnceLock::new(),
             life: Mutex::new(life),
+            joined: Mutex::default(),
             progress: Condvar::new(),
             is_stopped: AtomicBool::new(false),
             wants_reopening: AtomicBool::new(false),
@@ -158,6 +161,7 @@ impl Served {
     /// Opens all shards at once. `None` if that panics.
     fn open(self: &Arc<Self>, is_pair: bool) -> Option<()> {
         let Version { applied, map } = lock(&self.life).wanted.clone();
+        self.await_annexes(|_| true);
         let placement = self.placement.get_or_init(|| Arc::new(Placement::find(&map, self.context.node, is_pair)));
         let lane = self.context.scheduler.lane(placement.count());
         let open = |index| {
@@ -188,6 +192,21 @@ impl Served {
             false => volumes.iter().for_each(pending_scan::mend_beside),
         }
         Some(())
+    }
+
+    /// Keeps a set's shard from following further maps until a stopped annex has closed the set's new brick.
+    pub(super) fn take_over_from(&self, set: SetId, annex: Arc<Served>) {
+        lock(&self.joined).push((set, annex));
+    }
+
+    /// Waits for the stopped annexes of some sets. Returns whether there were any.
+    fn await_annexes(&self, concerns: impl Fn(SetId) -> bool) -> bool {
+        let mut joined = lock(&self.joined);
+        let (awaited, others): (Vec<_>, Vec<_>) = joined.drain(..).partition(|(set, _)| concerns(*set));
+        *joined = others;
+        drop(joined);
+        awaited.iter().for_each(|(_, annex)| annex.await_closed());
+        !awaited.is_empty()
     }
 
     pub(super) fn update(self: &Arc<Self>, applied: u64, map: VolumeMap) {
@@ -226,6 +245,7 @@ impl Served {
     /// Closes a shard, or brings it to the newest map.
     fn take_step(self: &Arc<Self>, index: usize) {
         let (shard, wanted, is_stopped) = (&self.shards()[index], lock(&self.life).wanted.clone(), self.is_stopped());
+        let has_new_brick = self.await_annexes(|set| self.index_of(set) == index);
         let step = || match is_stopped {
             true => {
                 upkeep::stop(&shard.volume);
@@ -251,7 +271,7 @@ impl Served {
         self.wake_followers(&mut life);
         self.progress.notify_all();
         drop(life);
-        if wanted.map.elastic.is_some() {
+        if has_new_brick || wanted.map.elastic.is_some() {
             shard.map_changes.send_replace(());
         }
         if is_news {

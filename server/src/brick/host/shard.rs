@@ -62,7 +62,7 @@ pub struct Shard {
     pub(super) reopening: Mutex<()>,
     /// The ways from this shard to others.
     pub(super) ways: Ways,
-    /// Signals a new map during a layout change.
+    /// Signals a new map during a layout change, or one with a brick from an annex.
     pub(super) map_changes: watch::Sender<()>,
     silence: Silence,
     files: Lane,

@@ -46,6 +46,14 @@ impl Peers {
                 // It would end the line, and with it what others say.
                 return tracing::error!(%set, bytes = frame.size(), "a replication message is too large");
             }
+            if node == peers.own {
+                // Between a brick and its replacement on the same node.
+                let bytes = frame.size();
+                if let Some((host, message)) = peers.host().zip(decode(frame)) {
+                    host.on_member_message(message, bytes);
+                }
+                return;
+            }
             // A disk report follows the answers, so that it never replaces a newer figure of free space.
             let goes_back = matches!(
                 message.message,
