@@ -22,6 +22,9 @@ pub struct NodeInit {
     /// An empty or new directory [default: the first free /srv/diskN]
     #[arg(long, value_name = "DIR")]
     pub mount_point: Option<PathBuf>,
+    /// Take over the mount point of an unmounted disk that 'node init' has set up, and disable its line in /etc/fstab
+    #[arg(long, requires = "mount_point")]
+    pub replace: bool,
 }
 
 /// The file systems that `node init` makes.

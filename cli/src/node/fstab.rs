@@ -74,3 +74,15 @@ pub fn read() -> anyhow::Result<Vec<Entry>> {
 pub fn append(entry: &Entry) -> anyhow::Result<()> {
     system::append_line(Path::new(PATH), &entry.to_string())
 }
+
+/// Turns a line into a comment, atomically and durably.
+pub fn disable(entry: &Entry) -> anyhow::Result<()> {
+    let mut contents = Vec::new();
+    for line in system::read_or_empty(Path::new(PATH))?.split_inclusive(|byte| *byte == b'\n') {
+        if Entry::parse(&String::from_utf8_lossy(line)).as_ref() == Some(entry) {
+            contents.extend_from_slice(b"# replaced: ");
+        }
+        contents.extend_from_slice(line);
+    }
+    system::write(Path::new(PATH), &contents)
+}

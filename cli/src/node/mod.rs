@@ -90,6 +90,7 @@ fn prepare_disk(plan: &Plan) -> anyhow::Result<String> {
 }
 
 fn format(plan: &Plan) -> anyhow::Result<fstab::Entry> {
+    plan.replaces.iter().try_for_each(fstab::disable)?;
     plan.file_system.make(&plan.device.path)?;
     let signatures = plan.device.signatures()?;
     let made = signatures.iter().find(|signature| signature.kind == plan.file_system.name());

@@ -23,6 +23,8 @@ pub struct Plan {
     pub file_system: FileSystem,
     pub mount_point: PathBuf,
     pub stage: Stage,
+    /// The fstab line of the disk whose mount point it takes over.
+    pub replaces: Option<Entry>,
 }
 
 /// How far an earlier run has come.
@@ -45,7 +47,7 @@ impl Plan {
         let machine = Machine { fstab: fstab::read()?, mounts: mount_table::entries(&table).collect() };
         let signatures = device.signatures()?;
         let Some((file_system, entry)) = machine.find_earlier_run(&signatures) else {
-            return machine.plan_format(device, &signatures, order.fs.unwrap_or_default(), wanted_point);
+            return machine.plan_format(device, &signatures, order, wanted_point);
         };
         let mount_point = resolve(&entry.point)?;
         ensure!(
@@ -62,7 +64,7 @@ impl Plan {
             machine.check_vacant(&mount_point)?;
             Stage::InFstab(entry.clone())
         };
-        Ok(Plan { device, file_system, mount_point, stage })
+        Ok(Plan { device, file_system, mount_point, stage, replaces: None })
     }
 
     /// What the operator is asked to confirm.
@@ -98,10 +100,10 @@ impl Machine {
         &self,
         device: Device,
         signatures: &[Signature],
-        file_system: FileSystem,
+        order: &NodeInit,
         wanted_point: Option<PathBuf>,
     ) -> anyhow::Result<Plan> {
-        let disk = device.path.display();
+        let (disk, file_system) = (device.path.display(), order.fs.unwrap_or_default());
         device.check_unused(&self.mounts)?;
         let has_uuid = |uuid: &str| signatures.iter().any(|signature| signature.uuid.as_deref() == Some(uuid));
         let names_it = |entry: &&Entry| device.is_at(&entry.device_path()) || entry.uuid().is_some_and(has_uuid);
@@ -116,31 +118,33 @@ impl Machine {
         );
         let (bytes, least) = (size(device.bytes), size(DISK_MIN_BYTES));
         ensure!(device.bytes >= DISK_MIN_BYTES, "{disk} is too small: it has {bytes}, and needs {least}");
+        let is_replaced = |it: &&Entry| order.replace && it.is_for_bricks() && wanted_point.as_ref() == Some(&it.point);
+        let replaces = self.fstab.iter().find(is_replaced).cloned();
         let mount_point = match wanted_point {
-            Some(point) => self.check_free(&point).map(|()| point)?,
+            Some(point) => self.check_free(&point, replaces.as_ref()).map(|()| point)?,
             None => self.choose_mount_point()?,
         };
         file_system.check_installed()?;
         system::check_writable(Path::new(fstab::PATH))?;
-        Ok(Plan { device, file_system, mount_point, stage: Stage::Empty })
+        Ok(Plan { device, file_system, mount_point, stage: Stage::Empty, replaces })
     }
 
     fn choose_mount_point(&self) -> anyhow::Result<PathBuf> {
         (1..=DISKS_MAX)
             .filter_map(|number| resolve(Path::new(&format!("/srv/disk{number}"))).ok())
-            .find(|point| self.check_free(point).is_ok())
+            .find(|point| self.check_free(point, None).is_ok())
             .context("no directory /srv/diskN is free: give --mount-point")
     }
 
     /// A mount there must hide nothing, now or after a reboot.
-    fn check_free(&self, point: &Path) -> anyhow::Result<()> {
+    fn check_free(&self, point: &Path, replaced: Option<&Entry>) -> anyhow::Result<()> {
         self.check_vacant(point)?;
         // Resolving a mounted directory is needless, and would block if its server is down.
         let is_hidden = |entry: &&Entry| match self.is_mounted(&entry.point) {
             true => entry.point.starts_with(point),
             false => resolve(&entry.point).is_ok_and(|other| other.starts_with(point)),
         };
-        match self.fstab.iter().find(is_hidden) {
+        match self.fstab.iter().filter(|entry| Some(*entry) != replaced).find(is_hidden) {
             Some(entry) => bail!("{} is in use: /etc/fstab has a line for {}", point.display(), entry.point.display()),
             None => Ok(()),
         }

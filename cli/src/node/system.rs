@@ -62,7 +62,12 @@ pub fn append_line(path: &Path, line: &str) -> anyhow::Result<()> {
         contents.push(b'\n');
     }
     contents.extend(line.bytes().chain([b'\n']));
-    replace(&follow(path), &contents).with_context(|| format!("cannot write to {}", path.display()))
+    write(path, &contents)
+}
+
+/// Replaces the contents of a file, atomically and durably.
+pub fn write(path: &Path, contents: &[u8]) -> anyhow::Result<()> {
+    replace(&follow(path), contents).with_context(|| format!("cannot write to {}", path.display()))
 }
 
 /// A symbolic link must stay one, so its target is what gets replaced.

@@ -35,6 +35,8 @@ fn check_bad_arguments(hosts: &Hosts) -> anyhow::Result<()> {
     hosts.on(NODE, "ln -s full /srv/link && echo 'none /srv/later/below tmpfs noauto' >/etc/fstab")?;
     for (arguments, code, reason) in [
         ("--disk $DISK", 2, "(320.0 MiB) will be ERASED"),
+        ("--disk $DISK --mount-point /srv/later/below --replace -y", 1, "has a line for"),
+        ("--disk $DISK --mount-point /srv/busy --replace -y", 1, "something is mounted"),
         ("--disk /disks/none -y", 1, "cannot find the disk"),
         ("--disk /srv/full/file -y", 1, "not a block device"),
         ("--disk $DISK -y --host node2", 2, "leave out --host"),
