@@ -33,6 +33,10 @@ pub enum Event {
     /// Two nodes and both clients do.
     Outage,
     DeadDisk,
+    /// A file system shuts down, and is mounted again.
+    DiskReturns,
+    /// A working disk is replaced by another one of its node.
+    SwapDisk,
     FullDisk,
     Rot,
     Grow,
@@ -49,11 +53,13 @@ pub enum Event {
     XfsRepairLog,
 }
 
-const EVENTS: [(&str, Event); 18] = [
+const EVENTS: [(&str, Event); 20] = [
     ("restart", Event::Restart),
     ("power-loss", Event::PowerLoss),
     ("outage", Event::Outage),
     ("dead-disk", Event::DeadDisk),
+    ("disk-returns", Event::DiskReturns),
+    ("swap-disk", Event::SwapDisk),
     ("full-disk", Event::FullDisk),
     ("rot", Event::Rot),
     ("grow", Event::Grow),
@@ -85,6 +91,10 @@ impl Event {
         events
     }
 
+    pub fn restarts_node_1(self) -> bool {
+        matches!(self, Event::RotAndOutage | Event::RefillAndOutage)
+    }
+
     /// Whether the clients lose power.
     pub fn is_outage(self) -> bool {
         matches!(self, Event::Outage | Event::RotAndOutage | Event::RefillAndOutage)
@@ -107,10 +117,11 @@ impl Event {
         self.kills_disk()
             || self.is_repair()
             || matches!(self, Event::Grow | Event::Shrink | Event::Restore | Event::ReplaceAndRot)
+            || matches!(self, Event::DiskReturns | Event::SwapDisk)
     }
 
     pub fn may_damage_data(self) -> bool {
-        self.kills_disk() || self.is_repair() || self.hides_rot() || self == Event::Rot
+        self.kills_disk() || self.is_repair() || self.hides_rot() || matches!(self, Event::Rot | Event::DiskReturns)
     }
 
     /// The part of the event during which the programs run.
@@ -131,6 +142,8 @@ impl Event {
             Event::PowerLoss => power_loss(volume, load, node)?,
             Event::Outage => outage(volume, load, &MORTAL_NODES)?,
             Event::DeadDisk => replace_dead_disk(volume, load, rng)?,
+            Event::DiskReturns => remount_dead_disk(volume, load, rng)?,
+            Event::SwapDisk => swap_disk(volume, rng)?,
             Event::FullDisk => fill_disk(volume, load, rng)?,
             Event::Rot => rot(volume, rng)?,
             Event::Grow => grow(volume)?,
@@ -200,10 +213,8 @@ pub fn kill_disk(volume: &Volume, load: &Load<'_>, disk: &Disk) -> anyhow::Resul
 /// Puts an empty disk in the place of a dead one, and starts its refill.
 pub fn reset_brick(volume: &mut Volume, dead: &Rc<Disk>, kind: Kind) -> anyhow::Result<Rc<Disk>> {
     detail(&format!("reset-brick onto {kind:?}"));
-    volume.site.nodes.stop(dead.node)?;
     volume.remove_disk(dead)?;
     let new = volume.new_disk(dead.node, kind, Some(dead))?;
-    volume.site.nodes.start(dead.node)?;
     volume.wait("the status shows the empty disk", "volume status", &[], |it| {
         it.to_string().contains("has no .brickfs")
     })?;
@@ -214,14 +225,26 @@ pub fn reset_brick(volume: &mut Volume, dead: &Rc<Disk>, kind: Kind) -> anyhow::
 fn replace_dead_disk(volume: &mut Volume, load: &Load<'_>, rng: &mut StdRng) -> anyhow::Result<()> {
     let (dead, kind) = (choose_disk(volume, rng, |_| true)?, KINDS[rng.random_range(0..2)]);
     kill_disk(volume, load, &dead)?;
-    if MORTAL_NODES.contains(&dead.node) && rng.random::<bool>() {
+    if rng.random::<bool>() {
         reset_brick(volume, &dead, kind).map(drop)
     } else {
         replace_brick(volume, &dead, kind, &[])
     }
 }
 
-/// Moves a brick to the third node, because a set has at most one brick on each.
+fn remount_dead_disk(volume: &Volume, load: &Load<'_>, rng: &mut StdRng) -> anyhow::Result<()> {
+    let disk = choose_disk(volume, rng, |_| true)?;
+    kill_disk(volume, load, &disk)?;
+    eventually_ok("brickd has released the disk", PATIENCE, || disk.fs.mount_again())
+}
+
+fn swap_disk(volume: &mut Volume, rng: &mut StdRng) -> anyhow::Result<()> {
+    let old = choose_disk(volume, rng, |_| true)?;
+    let new = volume.new_disk(old.node, KINDS[rng.random_range(0..2)], None)?;
+    volume.run("volume replace-brick", &[&old.brick(), &new]).map(drop)
+}
+
+/// Moves a brick to the third node.
 pub fn replace_brick(volume: &mut Volume, old: &Rc<Disk>, kind: Kind, flags: &[&str]) -> anyhow::Result<()> {
     detail(&format!("replace-brick onto {kind:?}"));
     let taken = [old.node, volume.partner_of(old)?.node];

@@ -4,9 +4,38 @@ use super::programs::Programs;
 use super::volume::Volume;
 use brickfs_tests::bricks::DOT_DIR;
 use brickfs_tests::memory::Taken;
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Instant;
+
+const PERIOD_MINUTES: u64 = 5;
+
+/// The memory of node 1 since it last started.
+#[derive(Default)]
+pub struct MemoryHistory {
+    process: Option<(u32, Instant)>,
+    /// The samples in KiB, sorted, by the minute at which their period ends.
+    periods: BTreeMap<u64, Vec<u64>>,
+}
+
+impl MemoryHistory {
+    /// Takes a sample, and returns a line with the median of each period so far.
+    pub fn sample(&mut self, volume: &Volume) -> anyhow::Result<String> {
+        let pid = volume.site.nodes.process(1)?.pid();
+        if self.process.take_if(|(known, _)| *known != pid).is_some() {
+            self.periods.clear();
+        }
+        let minutes = self.process.get_or_insert((pid, Instant::now())).1.elapsed().as_secs() / 60;
+        let samples = self.periods.entry((minutes + 1).next_multiple_of(PERIOD_MINUTES)).or_default();
+        samples.push(Taken::by(pid)?.kib);
+        samples.sort_unstable();
+        let medians =
+            self.periods.iter().map(|(end, kib)| format!("{end} min {:.1} MiB", kib[kib.len() / 2] as f64 / 1024.0));
+        Ok(Vec::from_iter(medians).join(", "))
+    }
+}
 
 /// Each process's memory and descriptors. For each brick, the size of `.brickfs` and all that its disk holds.
 pub fn line(volume: &Volume, programs: &Programs) -> anyhow::Result<String> {

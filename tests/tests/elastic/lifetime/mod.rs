@@ -53,8 +53,11 @@ fn live(case: &Case, duration: Duration, listed: Option<Vec<Event>>) -> anyhow::
     let volume = Volume::start(case)?;
     let programs = Programs::start(&volume, case.rng(1))?;
     let mut life = Life { programs, volume, snapshots: Snapshots::default() };
+    let mut memory = figures::MemoryHistory::default();
     let least = listed.as_ref().map_or(1, Vec::len) as u64;
     let events = (0..).flat_map(|round| listed.clone().unwrap_or_else(|| Event::round(round, &mut order)));
+    let events =
+        events.filter(|event| listed.is_some() || !event.restarts_node_1() || setting("LIFETIME_MEMORY").is_none());
     for (number, event) in (1..).zip(events).take_while(|(number, _)| *number <= least || begun.elapsed() < duration) {
         say(&format!("{:5} s  event {number}: {event:?}", begun.elapsed().as_secs()));
         let diagnosis = Diagnosis::begin(&life.volume);
@@ -62,6 +65,7 @@ fn live(case: &Case, duration: Duration, listed: Option<Vec<Event>>) -> anyhow::
             .inspect_err(|error| diagnosis.print(&life.volume, error))
             .with_context(|| format!("event {number}: {event:?}"))?;
         say(&format!("{:5} s  figures: {}", begun.elapsed().as_secs(), figures::line(&life.volume, &life.programs)?));
+        say(&format!("{:5} s  memory of node 1: {}", begun.elapsed().as_secs(), memory.sample(&life.volume)?));
     }
     life.programs.unmount()
 }
