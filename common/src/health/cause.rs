@@ -74,8 +74,8 @@ causes! {
     Full, "full", ReadOnly, "delete files, grow its file system or add bricks";
     Damaged, "damaged", Damaged,
         "restore the files that 'brickctl volume status VOLUME' lists from a backup, or from a replica with 'brickctl \
-         volume heal VOLUME full --from GOOD_BRICK', and move files that were created directly on a brick out of it; then \
-         restart brickd";
+         volume heal VOLUME full --from GOOD_BRICK', and move files that were created directly on a brick out of it; the \
+         report lasts until the volume is stopped";
     CorruptData, "corrupt-data", Damaged,
         "bring back any absent replica; otherwise restore or delete the files that 'brickctl volume scrub VOLUME status' \
          lists, or keep their contents with 'brickctl volume scrub VOLUME accept PATH'";
