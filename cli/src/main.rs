@@ -66,6 +66,7 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
         Group::Cluster(command) => cmd::cluster::run(&args.global, command),
         Group::Node(command) => node::run(&args.global, command),
         Group::Peer(command) => cmd::peer::run(&args.global, command),
+        Group::Spare(command) => cmd::spare::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),
         Group::Doctor(command) => doctor::run(&args.global, command),
         Group::Image(command) => cmd::image::run(&args.global, command),

@@ -32,6 +32,7 @@ pub mod scrub;
 pub mod sim;
 pub mod size_text;
 pub mod snapshot;
+pub mod spares;
 pub mod spelling;
 pub mod spliced;
 pub mod stripes;

@@ -42,6 +42,8 @@ pub const JOB_BUDGET: &str = "job-budget";
 pub const CHANGE_INDEX_MIB: &str = "change-index-mib";
 /// The option that says whether mounts read leased files from backups too.
 pub const REPLICA_READS: &str = "replica-reads";
+/// The option that says how long a replica may be down before a spare replaces it.
+pub const SPARE_AFTER: &str = "spare-after";
 /// The options that need cluster version 7.
 pub const OPTIONS_0_3: [&str; 5] = [CACHE_LEASES, CHECKSUMS, LOCK_RECLAIM, SCRUB_INTERVAL, SCRUB_THROTTLE];
 /// The options that only volumes with replicas have.
@@ -203,6 +205,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: THROTTLES,
         default: "normal",
         help: "how much of the time a scrub reads: a tenth, a third, or all of it",
+    },
+    OptionSpec {
+        key: SPARE_AFTER,
+        kind: OptionKind::IntervalOrOff,
+        default: "30m",
+        help: "how long a replica may be down before a spare replaces it",
     },
 ];
 
@@ -430,6 +438,11 @@ fn rest_factor(throttle: Option<&String>) -> u32 {
 /// The time between two scrubs, or `None` if they only start on request.
 pub fn scrub_interval_ms(options: &BTreeMap<String, String>) -> Option<u64> {
     parse_interval_ms(option_value(options, SCRUB_INTERVAL).ok()?)
+}
+
+/// How long a replica may be down, or `None` if the volume uses no spares.
+pub fn spare_after_ms(options: &BTreeMap<String, String>) -> Option<u64> {
+    parse_interval_ms(option_value(options, SPARE_AFTER).ok()?)
 }
 
 /// Whether the bricks keep checksums and verify reads. This implies cluster version 7.

@@ -67,6 +67,26 @@ groups:
         annotations:
           summary: "Set {{ $labels.set }} of volume {{ $labels.volume }} has a replica that is out of sync"
           description: "See 'brickctl volume heal {{ $labels.volume }}'."
+      - alert: BrickfsSpareUsed
+        expr: max by (cluster) (brickfs_problems{cause="spare-used"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A spare was taken to replace a failed brick"
+          description: "See 'brickctl spare list'. Once it is filled, run 'brickctl spare remove' and add a new spare."
+      - alert: BrickfsSpareUnusable
+        expr: max by (cluster) (brickfs_problems{cause="spare-unusable"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A spare cannot be used"
+          description: "'brickctl spare list' says why."
+      - alert: BrickfsNoSpare
+        expr: max by (cluster, volume) (brickfs_problems{cause="no-spare"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "No spare can replace a failed brick of volume {{ $labels.volume }}"
+          description: "'brickctl volume status {{ $labels.volume }}' says why."
       - alert: BrickfsHealNotShrinking
         expr: >-
           max by (cluster, volume, set, brick, path) (brickfs_heal_backlog_items > 0)

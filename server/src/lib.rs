@@ -235,7 +235,9 @@ async fn serve(
     // Other nodes can ask already; programs of this machine once its bricks are served.
     let local = async {
         node.hear().await;
+        let spares = manager::use_spares(Arc::downgrade(&manager));
         tokio::task::spawn_blocking(move || manager.serve_bricks()).await?;
+        tokio::spawn(spares);
         bricks_are_served.send_replace(true);
         let listener = listen(&config.socket).await?;
         let listening = config.listen.map_or_else(|| "none".to_owned(), |address| address.to_string());

@@ -16,6 +16,7 @@ mod quota;
 mod resize;
 mod scrub;
 mod snapshot;
+mod spare;
 
 pub use activity::{Evict, Top, Watch};
 pub use adopt::Adopt;
@@ -33,6 +34,7 @@ pub use quota::{Quota, QuotaCommand};
 pub use resize::{AddBrick, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
 pub use scrub::{Scrub, ScrubWord};
 pub use snapshot::SnapshotCommand;
+pub use spare::SpareCommand;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -107,6 +109,9 @@ pub enum Group {
     /// Add, list and remove nodes
     #[command(subcommand)]
     Peer(PeerCommand),
+    /// Manage the spare bricks that replace failed replicas automatically
+    #[command(subcommand)]
+    Spare(SpareCommand),
     /// Manage access for remote clients and administrators
     #[command(subcommand)]
     Client(ClientCommand),

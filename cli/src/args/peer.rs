@@ -41,7 +41,7 @@ pub enum PeerCommand {
 }
 
 /// `90s`, `15m`, `1h`, `2d`; a number alone is seconds.
-fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_duration(text: &str) -> Result<Duration, String> {
     let wrong = || format!("'{text}' is not a duration: give a number with s, m, h or d, such as 15m");
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let unit_s: u64 = match &text[digits.len()..] {

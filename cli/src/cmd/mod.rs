@@ -24,5 +24,6 @@ pub mod resize;
 mod rotate_ca;
 mod scrub;
 pub mod snapshot;
+pub mod spare;
 pub mod volume;
 pub mod volume_sync;

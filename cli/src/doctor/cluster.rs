@@ -64,10 +64,15 @@ async fn ask_and_check(
 }
 
 fn check_nodes(findings: &mut Findings, report: &ClusterReport) {
+    let is_of_spare = |problem: &Problem| matches!(problem.cause, Cause::SpareUsed | Cause::SpareUnusable);
+    for problem in report.problems.iter().filter(|problem| is_of_spare(problem)) {
+        add_problem(&mut findings.about(Check::Cluster, "spares"), problem, problem.describe());
+    }
     let mut about = findings.about(Check::Cluster, "Raft");
     // The other problems are reported below with their nodes and volumes.
     let own = report.problems.iter().filter(|it| it.volume.is_none() && it.cause != Cause::NodeUnreachable);
-    own.for_each(|problem| add_problem(&mut about, problem, problem.describe()));
+    own.filter(|problem| !is_of_spare(problem))
+        .for_each(|problem| add_problem(&mut about, problem, problem.describe()));
     if !report.healthy && !report.may_be_old && report.problems.is_empty() {
         // An older brickd does not list them.
         match &report.no_majority {

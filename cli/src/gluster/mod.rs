@@ -8,13 +8,17 @@ mod syntax;
 pub use hosts::find_node;
 pub use syntax::translate;
 
-use crate::args::{Global, Group, PeerCommand, VolumeCommand};
+use crate::args::{Global, Group, PeerCommand, SpareCommand, VolumeCommand};
 
 /// Rewrites the operands of a command to the spelling that `brickd` expects.
 pub fn respell_operands(global: &Global, group: &mut Group) -> anyhow::Result<()> {
     let command = match group {
         Group::Volume(command) => command,
         Group::Peer(PeerCommand::Remove { node }) => return hosts::respell_node(global, node),
+        Group::Spare(SpareCommand::Maintenance { node, .. }) => return hosts::respell_node(global, node),
+        Group::Spare(SpareCommand::Add { brick, .. } | SpareCommand::Remove { brick }) => {
+            return hosts::respell_bricks(global, vec![brick]);
+        }
         _ => return Ok(()),
     };
     let bricks: Vec<&mut String> = match command {

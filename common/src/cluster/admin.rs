@@ -14,6 +14,7 @@ pub use crate::cluster::volume_report::{BrickInfo, BrickReport, OptionValue, Vol
 use crate::ids::{ClientId, ClusterId, NodeId};
 use crate::quota::report::{QuotaOrder, QuotaReport};
 use crate::snapshot::report::{SnapshotOrder, SnapshotReport};
+use crate::spares::report::{SpareOrder, SpareReport};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -129,6 +130,10 @@ pub enum AdminCall {
         force: bool,
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         no_compare: bool,
+    },
+    /// Any command about spares.
+    Spare {
+        order: SpareOrder,
     },
     /// Appends whole replica sets.
     VolumeAddBrick {
@@ -315,6 +320,7 @@ impl AdminCall {
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => false,
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => false,
             AdminCall::InspectHosts {} => false,
+            AdminCall::Spare { order } => !matches!(order, SpareOrder::List {}),
             AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => false,
             AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::ScraperAdd { .. } => true,
             AdminCall::ClientAdd { .. } | AdminCall::FleetClientAdd { .. } | AdminCall::ClientRemove { .. } => true,
@@ -392,6 +398,8 @@ pub enum AdminResult {
     Raft(RaftReport),
     /// To `InspectHosts`.
     Hosts(Vec<crate::cluster::host_facts::HostReport>),
+    /// To `Spare`.
+    Spares(SpareReport),
     /// To `PeerToken`.
     Token(JoinToken),
     /// To `PeerJoin`.

@@ -19,6 +19,11 @@ impl VolumeMap {
         json.and_then(|json| serde_json::from_str(json).ok()).unwrap_or_default()
     }
 
+    /// Whether an internal value of this name is stored.
+    pub(crate) fn has_internal(&self, name: &str) -> bool {
+        self.options.keys().any(|key| key.strip_prefix(PREFIX) == Some(name))
+    }
+
     /// Stores an internal value. The default takes no space.
     pub fn set_internal<T: Serialize + Default + PartialEq>(&mut self, name: &str, value: &T) {
         let key = format!("{PREFIX}{name}");

@@ -117,6 +117,12 @@ causes! {
         "if the directory was moved, set the limits on its new path; then run 'brickctl volume quota VOLUME remove PATH' \
          with the old path";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
+    NoSpare, "no-spare", Degraded,
+        "bring back the absent bricks, add a spare that fits with 'brickctl spare add', or see docs/spares.md";
+    SpareUsed, "spare-used", Degraded,
+        "once it is filled, acknowledge that with 'brickctl spare remove', which keeps the brick; then add a new spare";
+    SpareUnusable, "spare-unusable", Degraded,
+        "bring back its node and its disk, or run 'brickctl spare remove' and add an empty directory";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";
     NoPrimary, "no-primary", Unavailable, "try again in a few seconds, then see the log of brickd on that node";

@@ -21,6 +21,8 @@ pub struct Observed {
     pub nodes: Vec<NodeReport>,
     /// The volumes to judge.
     pub volumes: Vec<ObservedVolume>,
+    /// What the cluster state says about spares, with the volume that each fault concerns.
+    pub spare_faults: Vec<(Option<String>, Fault)>,
     /// The node's clock, in milliseconds since 1970.
     pub now_ms: u64,
 }

@@ -30,6 +30,7 @@ pub fn judge(observed: &Observed) -> Verdict {
         }
         sets.insert(map.name.clone(), reports);
     }
+    problems.extend(observed.spare_faults.iter().map(|(volume, fault)| problem(fault.clone(), volume.as_deref())));
     problems.sort_by_key(|problem| Reverse(problem.impact));
     Verdict { problems, sets }
 }

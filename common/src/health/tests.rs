@@ -19,7 +19,7 @@ pub(crate) fn healthy(replica: u8) -> Observed {
     let mut volume = ObservedVolume::new(state.volumes["v"].clone());
     volume.bricks.extend(state.bricks().map(|(_, member)| (member.brick, BrickStatus::new(SetId(0), member))));
     let raft = ObservedRaft { leader: Some("n1".into()), is_confirmed: true, ..Default::default() };
-    Observed { raft, nodes: Vec::new(), volumes: vec![volume], now_ms: 0 }
+    Observed { raft, nodes: Vec::new(), volumes: vec![volume], spare_faults: Vec::new(), now_ms: 0 }
 }
 
 pub(crate) fn brick(observed: &mut Observed, number: u8) -> &mut BrickStatus {

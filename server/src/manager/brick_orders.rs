@@ -24,7 +24,7 @@ use crate::manager::resize::add::{MakeAdded, make_added};
 use crate::manager::resize::checks::disks_here;
 use crate::manager::scrub::commands::{FileOnBrick, accept_here, accept_unverified_here, list_here};
 use crate::manager::snapshots::space;
-use crate::manager::{CommandId, Manager, name_check, replace};
+use crate::manager::{CommandId, Manager, name_check, replace, spares};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::adoption::AdoptOrder;
 use brickfs_common::cluster::command::{BrickAt, Command, CreateVolume, ReplaceBrick};
@@ -200,6 +200,15 @@ pub enum BrickOrder {
         /// The number in its first report.
         job: u64,
     },
+    /// Test the disk of a spare. Answers a `SpareDisk`. Since cluster version 9.
+    ProbeSpare {
+        /// Its directory.
+        path: String,
+        /// Take a doubtful one.
+        force: bool,
+        /// Where its file system has to be mounted, unless the spare is new.
+        mount_point: Option<String>,
+    },
     /// A question or order about mounts.
     Activity(ActivityOrder),
     /// The Raft leader is stopping: start an election. Answers whether the node did.
@@ -217,7 +226,7 @@ impl BrickOrder {
             BrickOrder::StoreChecksums { .. } | BrickOrder::IncompleteImages {} | BrickOrder::NameCheck(_) => None,
             BrickOrder::HeldSpace { .. } | BrickOrder::WithoutReflinks { .. } => None,
             BrickOrder::Adopt { order, .. } => (!order.check).then(|| format!("adoption of {}", order.brick)),
-            BrickOrder::AdoptJob { .. } => None,
+            BrickOrder::AdoptJob { .. } | BrickOrder::ProbeSpare { .. } => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
@@ -310,6 +319,9 @@ impl Manager {
                 serde_json::to_vec(&adoption::begin_here(self, &*self.state_of(applied)?, order)?)?
             }
             BrickOrder::AdoptJob { job } => serde_json::to_vec(&adoption::poll_here(self, job)?)?,
+            BrickOrder::ProbeSpare { path, force, mount_point } => {
+                serde_json::to_vec(&spares::probe::run(self, path, force, mount_point)?)?
+            }
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Settle { volume, applied } => {

@@ -59,6 +59,7 @@ pub mod service;
 mod set_asks;
 mod set_care;
 mod snapshots;
+mod spares;
 mod standstill;
 pub mod startup;
 pub mod stopping;
@@ -69,6 +70,7 @@ mod volume_sync;
 pub use brick_orders::BrickOrder;
 pub use certificates::CERTIFICATE_LIFE_S;
 pub use raft::{decode_raft_message, raft_messages};
+pub use spares::leader::use_spares;
 
 use crate::brick::host::Host;
 use crate::manager::join::Wish;
@@ -108,6 +110,7 @@ pub struct Manager {
     heals: heal::Jobs,
     prechecks: heal::precheck::Prechecks,
     surveys: Surveys,
+    spare_probes: spares::probe::Probes,
     adoptions: adoption::Adoptions,
     measurements: snapshots::space::Measurements,
     scrubber: Arc<scrub::Scrubber>,
@@ -133,6 +136,7 @@ impl Manager {
             heals,
             prechecks: Default::default(),
             surveys: Surveys::default(),
+            spare_probes: Default::default(),
             adoptions: Default::default(),
             measurements: Default::default(),
             scrubber,
@@ -230,6 +234,7 @@ impl Manager {
             AdminCall::VolumeRemoveReplicas { name, replica, bricks } => {
                 replicas::remove_replicas(self, id, &ReplicaOrder { name, replica: *replica, bricks })?;
             }
+            AdminCall::Spare { order } => spares::change(self, id, order)?,
             AdminCall::ClusterRestore { .. } => return restore::restore(self, id, &call),
             AdminCall::ClientAdd { .. } | AdminCall::FleetClientAdd { .. } | AdminCall::ScraperAdd { .. } => {
                 return clients::add_client(self, id, call);
@@ -273,7 +278,7 @@ impl Manager {
                 Command::RemoveNode { node: removed, now_ms: now_ms() }
             }
             AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => bail!("needs checks first"),
-            AdminCall::VolumeCreate { .. } => bail!("internal error: a create is not a single command"),
+            AdminCall::VolumeCreate { .. } | AdminCall::Spare { .. } => bail!("needs checks first"),
             AdminCall::VolumeResetSet { .. } | AdminCall::VolumeResetBrick { .. } => {
                 bail!("internal error: a reset is not a single command")
             }
@@ -431,6 +436,7 @@ impl Manager {
             }
             AdminCall::InspectHosts {} => AdminResult::Hosts(inspection::inspect_hosts(self)?),
             AdminCall::PeerCanStop { node } => AdminResult::CanStop(stopping::check::run(self, node.as_deref())?),
+            AdminCall::Spare { .. } => spares::report(self)?,
             AdminCall::PeerList {} => AdminResult::Peers(reports::peer_list(&self.node)?),
             AdminCall::PeerToken { valid_s } => {
                 AdminResult::Token(self.block_on(async move { node.make_token(valid_s, made_by).await })??)
@@ -467,7 +473,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::ScraperAdd { .. } | AdminCall::ClientReissue { .. } | AdminCall::RotateCaStatus {} => true,
         AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::FleetClientAdd { .. } => true,
         AdminCall::VolumeHealJob { .. } | AdminCall::VolumeAdoptJob { .. } => false,
-        AdminCall::VolumeAdopt { .. } => true,
+        AdminCall::VolumeAdopt { .. } | AdminCall::Spare { .. } => true,
         AdminCall::VolumeReplaceBrick { .. } | AdminCall::VolumeEndReplace { .. } => true,
         AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => true,
         AdminCall::VolumeResetBrick { .. } | AdminCall::PeerCanStop { .. } => true,

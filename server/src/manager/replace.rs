@@ -58,7 +58,7 @@ fn find_brick<'a>(state: &'a ClusterState, volume: &str, brick: &str) -> anyhow:
 }
 
 /// What a command would do, or why it is refused, by the names of its bricks.
-fn try_out(state: &ClusterState, command: &Command) -> anyhow::Result<ClusterState> {
+pub(super) fn try_out(state: &ClusterState, command: &Command) -> anyhow::Result<ClusterState> {
     apply(state, command).map_err(|refusal| anyhow!(with_names(state, refusal.to_string())))
 }
 
@@ -109,6 +109,18 @@ pub(super) fn replace_brick(
         manager.check_sites(&state, name, force, &site)?;
         require_agreement(manager, volume, vec![found.set.id], Change::Copy(Some(found.member.brick)))?;
     }
+    make_and_commit(manager, &state, (id, command), replace, force)
+}
+
+/// Makes the new brick of a replacement, and commits the command that begins it. The caller holds `Manager::creating`.
+pub(super) fn make_and_commit(
+    manager: &Manager,
+    state: &ClusterState,
+    (id, command): (CommandId, Command),
+    replace: ReplaceBrick,
+    force: bool,
+) -> anyhow::Result<()> {
+    let node = replace.new.node;
     let order = BrickOrder::MakeOne { id, replace, force, made_ms: now_ms(), applied: state.applied };
     manager.give_one(node, order)?;
     let this = manager.node.clone();
@@ -116,7 +128,7 @@ pub(super) fn replace_brick(
     let outcome = manager.block_on(async move { this.run(id, command).await })??;
     manager.end_create(VolumeId(id), &[node].into(), outcome.refusal.is_none());
     manager.bricks.follow(&*manager.state()?);
-    outcome.refusal.map_or(Ok(()), |refusal| bail!(with_names(&state, refusal)))
+    outcome.refusal.map_or(Ok(()), |refusal| bail!(with_names(state, refusal)))
 }
 
 /// An earlier try of the same command, whose outcome was not known, is ended first.

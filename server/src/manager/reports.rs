@@ -21,6 +21,7 @@ use brickfs_common::ids::NodeId;
 use brickfs_common::jobs::JobReport;
 use brickfs_common::scrub::report::{Damage, list_damage};
 use brickfs_common::snapshot::report::DrainedSet;
+use brickfs_common::spares::{self, Pool, Usage};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -113,7 +114,7 @@ pub(super) fn observe_nodes(state: &ClusterState, own: NodeId, looks: &Looks, is
             || voters.iter().any(|voter| !state.nodes.contains_key(voter)),
         is_confirmed,
     };
-    Observed { raft, nodes, volumes: Vec::new(), now_ms: now_ms() }
+    Observed { raft, nodes, volumes: Vec::new(), spare_faults: spares::report::faults(state), now_ms: now_ms() }
 }
 
 fn unreachable_from(state: &ClusterState, looks: &Looks, node: NodeId) -> Vec<Unreachable> {
@@ -188,16 +189,17 @@ pub(super) fn volume_list(node: &Node) -> Result<Vec<VolumeInfo>, CommandError> 
 }
 
 pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<VolumeStatus> {
-    let Assessment { observed, verdict, .. } = assess(manager, Purpose::Volume(name))?;
+    let Assessment { state, observed, verdict } = assess(manager, Purpose::Volume(name))?;
     let (volume, health) = (&observed.volumes[0], verdict.volume(name));
     let mut damage = list_damage(&volume.state, &volume.bricks);
     paths::fill(manager, &volume.state.map, &mut damage, PATH_PATIENCE);
-    let mut bricks = Vec::new();
+    let (pool, mut bricks) = (Pool::of(&state), Vec::new());
     for set in &volume.state.map.sets {
         for member in set.bricks() {
             let status = volume.bricks.get(&member.brick);
             let brick = format!("{}:{}", member.node_name, member.path);
             let ranges = damage.iter().filter(|damage| damage.brick == brick).map(Damage::describe);
+            let as_spare = pool.usage_of(member.brick).map(Usage::describe);
             bricks.push(BrickReport {
                 node: member.node_name.clone(),
                 path: member.path.clone(),
@@ -210,7 +212,7 @@ pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<Vol
                 full: status.is_some_and(|status| status.is_full),
                 damage: status.into_iter().flat_map(|status| status.damage.clone()).chain(ranges).collect(),
                 building_checksums: status.and_then(|status| status.ledger.as_ref()).is_some_and(|it| it.building),
-                notices: status.map(|status| status.notices.clone()).unwrap_or_default(),
+                notices: status.into_iter().flat_map(|status| status.notices.clone()).chain(as_spare).collect(),
                 mending: status.is_some_and(|status| status.is_mending),
                 heal_sent_bytes: status.map_or(0, |status| status.heal_sent_bytes),
                 left: volume.backlog(set.primary, member.brick),

@@ -117,6 +117,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::PeerJoin { address, .. } => {
             format!("peer join {}", address.as_deref().unwrap_or("by the token's addresses"))
         }
+        AdminCall::Spare { order } => super::spares::describe(order)?,
         AdminCall::PeerRemove { node } => format!("peer remove {node}"),
         AdminCall::ClientAdd { name, is_admin, volume, read_only, subdir, squash_root } => {
             let (admin, ro) = (flag("admin", *is_admin), flag("ro", *read_only));

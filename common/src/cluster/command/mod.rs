@@ -15,6 +15,7 @@ pub mod replicas;
 pub mod set;
 pub mod snapshot;
 pub mod snapshot_restore;
+pub mod spare;
 pub mod token;
 pub mod volume;
 
@@ -141,6 +142,8 @@ pub enum Command {
     EndReplace(BrickAt),
     /// A brick starts again empty, on the disk that is there now (R7).
     RenewBrick(BrickAt),
+    /// A change of the spares, or a replacement with one.
+    Spare(spare::SpareAction),
     /// Give up a create whose maker was interrupted. Proposed under the id of the create's own command: whichever of
     /// the two is applied first decides what both are answered. Always refused.
     GiveUpCreate {
@@ -252,6 +255,12 @@ impl Command {
             {
                 6
             }
+            Command::Spare(_) => crate::versions::CLUSTER_VERSION_0_5,
+            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
+                if key == crate::volume_spec::SPARE_AFTER =>
+            {
+                crate::versions::CLUSTER_VERSION_0_5
+            }
             Command::AddClient(_) | Command::RenewClient(_) | Command::RemoveClient { .. } => 2,
             Command::CreateVolume(create) if create.bricks.len() > VOLUME_BRICKS_MAX_V5 => 6,
             // What lies on several bricks, and so all that is said of sets.
@@ -319,6 +328,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::ReplaceBrick(replace) => replace::begin(&mut next, replace)?,
         Command::EndReplace(at) => replace::end(&mut next, at)?,
         Command::RenewBrick(at) => replace::renew(&mut next, at)?,
+        Command::Spare(action) => spare::apply(&mut next, action)?,
         Command::SetLockKey(key) => next.lock_key = state.lock_key.or(Some(*key)),
         Command::AddReplicas(add) => replicas::add(&mut next, add)?,
         Command::RemoveReplicas(remove) => replicas::remove(&mut next, remove)?,
@@ -328,6 +338,9 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
     }
     snapshot::follow(state, &mut next, command)?;
     mirror::follow(state, &mut next, command)?;
+    if !matches!(command, Command::Spare(_)) {
+        spare::follow(crate::spares::Pool::of(state), &mut next);
+    }
     next.applied += 1;
     Ok(next)
 }

@@ -185,6 +185,9 @@ pub enum Refusal {
         /// Why.
         reason: SetRefusal,
     },
+    /// A change that does not fit the spares.
+    #[error(transparent)]
+    Spare(#[from] super::spare::SpareRefusal),
     /// A brick of a volume that has none in its place.
     #[error("volume '{volume}' has no brick {brick}: see 'brickctl volume info {volume}'")]
     NoSuchBrick {

@@ -322,7 +322,7 @@ pub(super) fn follow(old: &ClusterState, new: &mut ClusterState, command: &Comma
             last.map_or(Ok(true), |names| Err(SnapshotRefusal::LastHolder(names)))?
         }
         // Snapshots must not prevent a repair.
-        Command::ChangeSet(_) | Command::ReplaceBrick(_) if heals_images => true,
+        Command::ChangeSet(_) | Command::ReplaceBrick(_) | Command::Spare(_) if heals_images => true,
         Command::ChangeSet(it) => !matches!(it.change, SetChange::ResetSet { .. } | SetChange::RenewBrick { .. }),
         other => matches!(other, Command::NodeLost(_) | Command::Snapshot { .. }),
     };

@@ -1,0 +1,266 @@
+//! The leader's decisions together with the commands, on a pair with brick 1 on node 1 and brick 2 on node 2.
+
+use super::downtime::Downtimes;
+use super::plan::{Situation, SpareDisk, SpareDisks, Step};
+use super::report::{SpareReport, faults};
+use super::{Pool, Spare};
+use crate::cluster::command::spare::SpareAction;
+use crate::cluster::command::{BrickAt, ChangeSet, Command, CreateVolume, NewBrick, ReplaceBrick, SetAt, apply};
+use crate::cluster::map::SetMap;
+use crate::cluster::state::{ClusterState, NodeState};
+use crate::health::{BrickStatus, Cause, Fault, ObservedVolume};
+use crate::ids::{BrickId, ClusterId, NodeId, SetId, VolumeId};
+use crate::membership::set::LeaveReason;
+use crate::membership::transition::SetChange;
+use std::collections::{BTreeMap, BTreeSet};
+
+const VOLUME: VolumeId = VolumeId([7; 16]);
+const MINUTE_MS: u64 = 60_000;
+
+fn node(number: u8) -> NodeId {
+    NodeId([number; 16])
+}
+
+fn brick(number: u8) -> BrickId {
+    BrickId([number; 16])
+}
+
+fn create(name: &str, id: VolumeId, first: u8) -> Command {
+    let new = |i: u8| NewBrick { brick: brick(first + i), node: node(1 + i), path: format!("/{name}"), weight: 1 };
+    let bricks = vec![new(0), new(1)];
+    Command::CreateVolume(CreateVolume { name: name.into(), id, replica: 2, stripe: 1, force: false, bricks })
+}
+
+fn replacement(old: BrickId, spare: &Spare) -> ReplaceBrick {
+    let new = NewBrick { brick: spare.id, node: spare.node, path: spare.path.clone(), weight: 1 };
+    ReplaceBrick { old: BrickAt { volume: VOLUME, brick: old, now_ms: 0 }, new }
+}
+
+struct Site {
+    state: ClusterState,
+    downtimes: Downtimes,
+    disks: SpareDisks,
+    outages: BTreeMap<BrickId, Cause>,
+    need_reflinks: BTreeSet<VolumeId>,
+    now_ms: u64,
+}
+
+impl Site {
+    /// The spare on node N becomes brick 10 + N.
+    fn with_spares_on(nodes: &[u8]) -> Site {
+        let mut state = ClusterState::of_one_node(ClusterId([9; 16]), node(1), "n1");
+        state.nodes.extend((2..=4).map(|i| (node(i), NodeState::first(&format!("n{i}"), Vec::new()))));
+        let (downtimes, disks, outages, need_reflinks) = Default::default();
+        let mut site = Site { state, downtimes, disks, outages, need_reflinks, now_ms: 0 };
+        site.run(create("v", VOLUME, 1));
+        site.run(Command::StartVolume { name: "v".into() });
+        nodes.iter().for_each(|on| site.add(*on, 100));
+        site
+    }
+
+    fn run(&mut self, command: Command) {
+        self.state = apply(&self.state, &command).unwrap();
+    }
+
+    fn add(&mut self, on: u8, available_bytes: u64) {
+        let (id, mount_point) = (brick(10 + on), "/s".to_owned());
+        self.disks.insert(id, Ok(SpareDisk { mount_point: mount_point.clone(), available_bytes, has_reflinks: false }));
+        let spare = Spare { id, node: node(on), path: "/s/b".into(), mount_point, force: false, usage: None };
+        self.run(Command::Spare(SpareAction::Add(spare)));
+    }
+
+    fn set(&self) -> &SetMap {
+        &self.state.volumes["v"].map.sets[0]
+    }
+
+    fn change(&mut self, change: SetChange) {
+        let set = SetAt { volume: VOLUME, set: SetId(0), epoch: self.set().epoch };
+        self.run(Command::ChangeSet(ChangeSet { set, change, now_ms: self.now_ms }));
+    }
+
+    fn lose(&mut self, number: u8) {
+        self.outages.insert(brick(number), Cause::NodeUnreachable);
+        self.change(SetChange::RemoveMember { brick: brick(number), reason: LeaveReason::Lost, successor: None });
+    }
+
+    fn begin_heal(&mut self, number: u8) {
+        self.outages.remove(&brick(number));
+        self.change(SetChange::StartCatchUp { brick: brick(number), incarnation: 1 });
+    }
+
+    fn heal(&mut self, number: u8) {
+        self.begin_heal(number);
+        self.change(SetChange::JoinInSync { brick: brick(number), incarnation: 1 });
+    }
+
+    fn observe(&self) -> ObservedVolume {
+        let mut volume = ObservedVolume::new(self.state.volumes["v"].clone());
+        for member in self.set().bricks() {
+            let mut status = BrickStatus { total_bytes: 100, free_bytes: 60, ..BrickStatus::new(SetId(0), member) };
+            if let Some(cause) = self.outages.get(&member.brick) {
+                status.take_offline(Fault::new(*cause, "gone"));
+            }
+            volume.bricks.insert(member.brick, status);
+        }
+        volume
+    }
+
+    /// Runs a round each minute, and returns the states of the spares.
+    fn after(&mut self, minutes: u64) -> Vec<String> {
+        for _ in 0..minutes {
+            self.now_ms += MINUTE_MS;
+            let (pool, volumes, now_ms) = (&Pool::of(&self.state), &[self.observe()], self.now_ms);
+            self.downtimes.advance(pool, volumes, MINUTE_MS, now_ms);
+            let Site { state, downtimes, disks, need_reflinks, .. } = &*self;
+            let (steps, findings) = Situation { state, pool, volumes, downtimes, disks, need_reflinks, now_ms }.plan();
+            for (old, step) in steps {
+                let new = self.set().incoming.as_ref().map(|incoming| incoming.member.brick);
+                self.run(match step {
+                    Step::Evict(change) => Command::ChangeSet(change),
+                    Step::Use(spares) => {
+                        Command::Spare(SpareAction::Use(ReplaceBrick { old, ..replacement(old.brick, &spares[0]) }))
+                    }
+                    Step::Abandon(reason) => Command::Spare(SpareAction::Abandon { old, new: new.unwrap(), reason }),
+                });
+            }
+            self.run(Command::Spare(SpareAction::Note(findings)));
+        }
+        SpareReport::of(&self.state, self.now_ms).spares.into_iter().map(|row| row.state).collect()
+    }
+
+    #[track_caller]
+    fn must_report(&self, cause: Cause, words: &str) {
+        let faults = faults(&self.state);
+        assert!(faults.iter().any(|(_, it)| it.cause == cause && it.message.contains(words)), "{faults:?}");
+    }
+}
+
+#[test]
+fn one_spare_replaces_a_replica_after_thirty_minutes_whoever_leads() {
+    let mut site = Site::with_spares_on(&[3, 4]);
+    site.lose(2);
+    assert_eq!(site.after(30), ["ready", "ready"]);
+    assert_eq!(site.after(1), ["filling", "ready"]);
+    site.downtimes = Downtimes::default();
+    assert_eq!(site.after(90), ["filling", "ready"]);
+    site.heal(13);
+    assert!(site.set().is_whole());
+    site.must_report(Cause::SpareUsed, "n3:/s/b: this spare has replaced n2:/v");
+}
+
+#[test]
+fn downtime_adds_up_until_the_brick_is_in_sync_and_excludes_heals() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.lose(2);
+    site.after(20);
+    site.heal(2);
+    site.after(1);
+    site.lose(2);
+    site.after(20);
+    site.begin_heal(2);
+    site.after(90);
+    site.lose(2);
+    assert_eq!(site.after(5), ["ready"]);
+    assert_eq!(site.after(10), ["filling"]);
+}
+
+#[test]
+fn the_wait_begins_when_maintenance_ends() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.run(Command::Spare(SpareAction::Maintenance { node: node(2), ends_ms: Some(60 * MINUTE_MS) }));
+    site.lose(2);
+    assert_eq!(site.after(89), ["ready"]);
+    assert_eq!(site.after(1), ["filling"]);
+}
+
+#[test]
+fn a_brick_that_only_the_leader_cannot_reach_stays() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.outages.insert(brick(2), Cause::NodeUnreachable);
+    assert_eq!(site.after(60), ["ready"]);
+    assert!(site.set().is_whole());
+}
+
+#[test]
+fn the_dead_disk_of_an_idle_primary_is_replaced_on_its_own_node() {
+    let mut site = Site::with_spares_on(&[2, 1]);
+    site.outages.insert(brick(1), Cause::DiskFailed);
+    assert_eq!(site.after(32), ["ready", "filling"]);
+    assert_eq!(site.set().primary, brick(2));
+}
+
+#[test]
+fn no_brick_is_given_up_while_the_last_good_replica_is_away() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.lose(2);
+    site.outages.insert(brick(1), Cause::DiskFailed);
+    assert_eq!(site.after(60), ["ready"]);
+    site.must_report(Cause::NoSpare, "too few other replicas work");
+    site.lose(1);
+    assert_eq!(site.after(60), ["ready"]);
+    site.must_report(Cause::NoSpare, "too few replicas in sync");
+}
+
+#[test]
+fn a_brick_that_returns_with_another_history_is_kept_even_if_it_leaves_again() {
+    let mut site = Site::with_spares_on(&[3, 4]);
+    site.lose(2);
+    site.after(31);
+    site.outages.insert(brick(2), Cause::OlderCopy);
+    assert_eq!(site.after(1), ["abandoned", "ready"]);
+    site.outages.insert(brick(2), Cause::NodeUnreachable);
+    assert_eq!(site.after(60), ["abandoned", "ready"]);
+    site.must_report(Cause::NoSpare, "newer data");
+}
+
+#[test]
+fn the_status_says_why_each_spare_does_not_fit() {
+    let mut site = Site::with_spares_on(&[1, 2, 3]);
+    site.add(4, 39);
+    site.disks.insert(brick(12), Err("EIO".into()));
+    site.need_reflinks.insert(VOLUME);
+    site.lose(2);
+    assert_eq!(site.after(31), ["ready", "unusable", "ready", "ready"]);
+    for why in ["n1:/s/b is on a node that has", "n2:/s/b is unusable", "n3:/s/b lacks", "n4:/s/b is too small"] {
+        site.must_report(Cause::NoSpare, why);
+    }
+}
+
+#[test]
+fn a_failed_spare_is_abandoned_once_another_fits() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.lose(2);
+    site.outages.insert(brick(13), Cause::DiskFailed);
+    assert_eq!(site.after(90), ["filling"]);
+    site.must_report(Cause::NoSpare, "has failed; no spare is free");
+    site.add(4, 100);
+    assert_eq!(site.after(2), ["abandoned", "filling"]);
+}
+
+#[test]
+fn a_late_or_repeated_decision_is_refused() {
+    let mut site = Site::with_spares_on(&[3]);
+    let decision = Command::Spare(SpareAction::Use(replacement(brick(2), &Pool::of(&site.state).spares[0])));
+    assert!(apply(&site.state, &decision).is_err(), "the brick is in sync");
+    site.lose(2);
+    for earlier in [
+        decision.clone(),
+        Command::Spare(SpareAction::Maintenance { node: node(2), ends_ms: Some(1) }),
+        Command::Spare(SpareAction::Remove { node: node(3), path: "/s/b".into() }),
+        Command::SetOption { name: "v".into(), key: "spare-after".into(), value: "off".into() },
+    ] {
+        assert!(apply(&apply(&site.state, &earlier).unwrap(), &decision).is_err(), "{earlier:?}");
+    }
+    assert!(apply(&ClusterState { cluster_version: 8, ..site.state }, &decision).is_err());
+}
+
+#[test]
+fn the_pool_follows_bricks_nodes_and_volumes() {
+    let mut site = Site::with_spares_on(&[3, 4, 1]);
+    site.run(Command::ReplaceBrick(replacement(brick(2), &Pool::of(&site.state).spares[0])));
+    site.run(Command::RemoveNode { node: node(4), now_ms: 0 });
+    site.run(create("a", VolumeId([8; 16]), 5));
+    site.run(Command::StopVolume { name: "v".into() });
+    site.run(Command::DeleteVolume { name: "v".into() });
+    assert_eq!(Vec::from_iter(Pool::of(&site.state).free().map(|spare| spare.node)), [node(1)]);
+}
