@@ -36,5 +36,6 @@ mod snapshot_policy;
 mod snapshot_reports;
 mod snapshots;
 mod space;
+mod spares;
 mod striped_files;
 mod unnamed_files;

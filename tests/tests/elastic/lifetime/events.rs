@@ -6,7 +6,7 @@ use super::checks::{FIRST_SNAPSHOT, Snapshots, images_exist};
 use super::programs::{Load, Programs};
 use super::rot::{BLOCK_BYTES, Block, has_archive};
 use super::volume::{Disk, KINDS, Volume};
-use super::{overlaps, repairs};
+use super::{overlaps, repairs, spares};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::say;
 use brickfs_tests::eventually::eventually_ok;
@@ -51,9 +51,10 @@ pub enum Event {
     ReplaceAndRot,
     XfsRepair,
     XfsRepairLog,
+    Spare,
 }
 
-const EVENTS: [(&str, Event); 20] = [
+const EVENTS: [(&str, Event); 21] = [
     ("restart", Event::Restart),
     ("power-loss", Event::PowerLoss),
     ("outage", Event::Outage),
@@ -74,6 +75,7 @@ const EVENTS: [(&str, Event); 20] = [
     ("replace-rot", Event::ReplaceAndRot),
     ("xfs-repair", Event::XfsRepair),
     ("xfs-repair-log", Event::XfsRepairLog),
+    ("spare", Event::Spare),
 ];
 
 impl Event {
@@ -110,7 +112,10 @@ impl Event {
     }
 
     fn kills_disk(self) -> bool {
-        matches!(self, Event::DeadDisk | Event::RefillAndPowerLoss | Event::RefillAndOutage | Event::RefillAndRot)
+        matches!(
+            self,
+            Event::DeadDisk | Event::Spare | Event::RefillAndPowerLoss | Event::RefillAndOutage | Event::RefillAndRot
+        )
     }
 
     pub fn may_renew_ledgers(self) -> bool {
@@ -158,6 +163,7 @@ impl Event {
             Event::ReplaceAndRot => overlaps::replace_and_rot(volume, rng)?,
             Event::XfsRepair => repairs::damaged_inode(volume, load, rng)?,
             Event::XfsRepairLog => repairs::discarded_journal(volume, load, rng)?,
+            Event::Spare => spares::replace_dead_disk(volume, load, rng)?,
         }
         if self.is_outage() {
             return Ok(());

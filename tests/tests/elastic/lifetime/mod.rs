@@ -12,6 +12,7 @@ mod overlaps;
 mod programs;
 mod repairs;
 mod rot;
+mod spares;
 mod volume;
 
 use anyhow::{Context as _, ensure};
