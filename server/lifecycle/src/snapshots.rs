@@ -8,7 +8,7 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
-use brickfs_common::mirror::Mirrors;
+use brickfs_common::mirror::{Mirrors, Role};
 use brickfs_common::snapshot::serving::IMAGES_DIR;
 use brickfs_common::snapshot::{Restore, derive_id};
 use brickfs_common::volume_spec::reserve_percent;
@@ -95,7 +95,20 @@ pub struct DamagedImage;
 pub fn lacks_space(error: &anyhow::Error) -> bool {
     error.is::<LacksSpace>()
         || error.downcast_ref::<Errno>() == Some(&Errno::ENOSPC)
+        || error.downcast_ref::<rustix::io::Errno>() == Some(&rustix::io::Errno::NOSPC)
         || error.downcast_ref::<std::io::Error>().is_some_and(|it| it.kind() == std::io::ErrorKind::StorageFull)
+}
+
+/// The percentage of a disk that a restore leaves free. `None` if it may take the last block.
+fn reserve_for_restore(volume: &VolumeState) -> Option<u8> {
+    let percent = reserve_percent(&volume.map.options);
+    match Mirrors::of(&volume.map).role() {
+        // The volume has no other contents to start with.
+        Some(Role::Discarded) => None,
+        // A takeover deletes the previous contents at once.
+        Some(role) if role.is_target() => Some(percent / 2),
+        _ => Some(percent),
+    }
 }
 
 /// Prepares a brick's new contents beside its images: a copy of its image, or an empty brick if it has none. It gives up
@@ -126,10 +139,9 @@ pub fn stage_restore(
         images::remove(&copy)?;
     }
     let snapshot = volume.snapshots.find(&restore.name).context("the snapshot is gone")?;
-    // A takeover deletes the previous contents at once.
-    let reserve = reserve_percent(&map.options) / if Mirrors::of(map).is_target() { 2 } else { 1 };
+    let reserve = reserve_for_restore(volume);
     let check_space = |space: Space| {
-        ensure!(!images::is_short(space, reserve), LacksSpace);
+        ensure!(reserve.is_none_or(|percent| !images::is_short(space, percent)), LacksSpace);
         Ok(())
     };
     let has_image = snapshot.copies(map, set.id).any(|holder| holder == member);

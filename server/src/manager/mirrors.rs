@@ -22,7 +22,9 @@ pub(super) fn describe(volume: &str, action: &MirrorAction) -> String {
         MirrorAction::Fail { pair, .. } => format!("fail {pair}"),
         MirrorAction::Remove { pair } => format!("remove {pair}"),
         MirrorAction::Release {} => "release".to_owned(),
-        MirrorAction::Discard { .. } | MirrorAction::ApplyQuotas(_) => "(internal)".to_owned(),
+        MirrorAction::OfferDiscard { .. } | MirrorAction::Discard { .. } | MirrorAction::ApplyQuotas(_) => {
+            "(internal)".to_owned()
+        }
     };
     format!("mirror {volume} {what}")
 }
@@ -30,7 +32,9 @@ pub(super) fn describe(volume: &str, action: &MirrorAction) -> String {
 /// Commits a change.
 pub(super) fn change(manager: &Manager, id: CommandId, name: &str, action: &MirrorAction) -> anyhow::Result<()> {
     match action {
-        MirrorAction::Discard { .. } | MirrorAction::ApplyQuotas(_) => bail!("only brickd itself makes this change"),
+        MirrorAction::OfferDiscard { .. } | MirrorAction::Discard { .. } | MirrorAction::ApplyQuotas(_) => {
+            bail!("only brickd itself makes this change")
+        }
         // What mounts have queued could not be written afterwards.
         MirrorAction::Claim { .. } => activity::await_mounts(manager, name),
         _ => {}

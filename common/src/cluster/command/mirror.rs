@@ -1,19 +1,21 @@
 //! The commands for mirrors, and what other commands mean for them.
 
 use super::Command;
+use super::snapshot_restore::skipped;
 use crate::cluster::state::{ClusterState, VolumeState};
-use crate::ids::VolumeId;
+use crate::ids::{BrickId, VolumeId};
 use crate::mirror::{Failure, Incoming, Link, Mirror, Mirrors, Role, Settings, TARGETS_MAX};
 use crate::mirror::{pending_quotas, set_pending_quotas};
 use crate::quota::{Limits, PATH_MAX_BYTES, QUOTAS_MAX, QuotaAction};
 use crate::snapshot::mirror::{MirrorName, Pair};
 use crate::versions::CLUSTER_VERSION_0_5;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// The longest text that is stored.
 const TEXT_MAX: usize = 1_024;
+const OFFERS: &str = "discard-offers";
 
 /// A change of a volume's mirrors.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -37,7 +39,9 @@ pub enum MirrorAction {
     Release {},
     /// Forgets a mirror. A target keeps whatever it has.
     Remove { pair: Pair },
-    /// A full brick is about to delete the unfinished cycle, for the restore of this number.
+    /// A brick expects to have room for the restore of this number once it has deleted the unfinished cycle.
+    OfferDiscard { number: u64, brick: BrickId },
+    /// Lets those bricks delete it. See `may_discard`.
     Discard { number: u64 },
     /// Replaces pending quotas by real ones, or by none if their directories are missing.
     ApplyQuotas(BTreeMap<String, Option<QuotaAction>>),
@@ -91,17 +95,39 @@ fn release(incoming: &mut Incoming) {
     }
 }
 
+/// The bricks that wait for `MirrorAction::Discard` in the restore in progress.
+pub fn discard_offers(volume: &VolumeState) -> BTreeSet<BrickId> {
+    let (number, bricks): (u64, BTreeSet<BrickId>) = volume.map.internal(OFFERS);
+    if is_undoing_cycle(volume, number) { bricks } else { BTreeSet::new() }
+}
+
+/// Whether the restore in progress waits for no other bricks.
+pub fn may_discard(volume: &VolumeState) -> bool {
+    let settled = &discard_offers(volume) | &skipped(&volume.map);
+    let restoring = volume.snapshots.restoring.as_ref();
+    restoring.is_some_and(|it| is_undoing_cycle(volume, it.number) && it.pending.is_subset(&settled))
+}
+
+fn is_undoing_cycle(volume: &VolumeState, number: u64) -> bool {
+    volume.snapshots.restoring.as_ref().is_some_and(|it| it.number == number)
+        && Mirrors::of(&volume.map).role() == Some(Role::Copying)
+}
+
 pub(super) fn apply(volume: &mut VolumeState, action: &MirrorAction, now_ms: u64) -> Result<(), MirrorRefusal> {
     let mut mirrors = Mirrors::of(&volume.map);
     let failure = |text: &String| Failure { at_ms: now_ms, text: text.chars().take(TEXT_MAX).collect() };
     let (role, unfinished) = (mirrors.role(), MirrorRefusal::Unfinished(volume.map.name.clone()));
     match action {
         _ if is_too_large(action) => return Err(MirrorRefusal::TooLarge),
-        MirrorAction::Discard { number } => {
-            let is_wanted = volume.snapshots.restoring.as_ref().is_some_and(|it| it.number == *number);
-            let incoming = mirrors.incoming.as_mut().filter(|it| matches!(it.role, Role::Copying | Role::Discarded));
-            incoming.filter(|_| is_wanted).ok_or(MirrorRefusal::Outdated)?.role = Role::Discarded;
+        MirrorAction::OfferDiscard { number, brick } if is_undoing_cycle(volume, *number) => {
+            let mut bricks = discard_offers(volume);
+            bricks.insert(*brick);
+            volume.map.set_internal(OFFERS, &(*number, bricks));
         }
+        MirrorAction::Discard { number } if is_undoing_cycle(volume, *number) && may_discard(volume) => {
+            mirrors.incoming.iter_mut().for_each(|it| it.role = Role::Discarded);
+        }
+        MirrorAction::OfferDiscard { .. } | MirrorAction::Discard { .. } => return Err(MirrorRefusal::Outdated),
         _ if role == Some(Role::Discarded) => return Err(unfinished),
         MirrorAction::Register(link) => register(&mut mirrors.outgoing, link, now_ms)?,
         MirrorAction::Claim { seen, .. } if *seen != role => return Err(MirrorRefusal::Outdated),

@@ -47,6 +47,11 @@ fn a_target_whose_cycle_was_discarded_starts_only_after_a_restore() {
     cluster.run(Command::StopVolume { name: "v".into() }).unwrap();
     cluster.act(SnapshotAction::Restore { name: "s".into() }).unwrap();
     let number = cluster.volume().snapshots.last_number;
+    for nth in 0..2 {
+        // A brick that has not answered may still fail the restore.
+        assert_eq!(change(&mut cluster, MirrorAction::Discard { number }), Err(MirrorRefusal::Outdated.into()));
+        change(&mut cluster, MirrorAction::OfferDiscard { number, brick: BrickId([nth; 16]) }).unwrap();
+    }
     change(&mut cluster, MirrorAction::Discard { number }).unwrap();
     let start = Command::StartVolume { name: "v".into() };
     assert_eq!(cluster.run(start.clone()), Err(MirrorRefusal::Unfinished("v".into()).into()));

@@ -7,6 +7,7 @@ mod mirrors;
 pub(super) mod restore;
 pub(super) mod scheduler;
 pub(super) mod space;
+mod takeover;
 pub(super) mod upkeep;
 
 use crate::manager::brick_path::parse_brick;

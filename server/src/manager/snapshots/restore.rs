@@ -1,24 +1,21 @@
 //! A node's part in a restore. It stages its own bricks, and the Raft leader gives up on those of unreachable nodes.
 
+use super::takeover;
 use crate::manager::bricks::Bricks;
 use crate::manager::node::{Node, now_ms};
 use crate::manager::ticks::every;
 use brickfs_common::cluster::command::Command;
-use brickfs_common::cluster::command::mirror::MirrorAction;
+use brickfs_common::cluster::command::mirror::{MirrorAction, discard_offers, may_discard};
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::command::snapshot_restore::{lacking_sources, skipped};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{BrickId, VolumeId};
-use brickfs_common::mirror::{Mirrors, Role};
 use brickfs_common::snapshot::{Restore, drained};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_lifecycle::snapshots::{DamagedImage, lacks_space, stage_restore};
-use brickfs_store::format::read_identity;
-use brickfs_store::images::swap;
 use futures::executor::block_on;
 use std::collections::{BTreeSet, HashMap};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,8 +24,6 @@ const TICK: Duration = Duration::from_secs(1);
 const SKIP_AFTER: Duration = Duration::from_secs(5);
 /// A restore that needs an unreachable node waits this long, and as long again as it had been working.
 const FAIL_AFTER: Duration = Duration::from_secs(10);
-/// XFS and btrfs free the space of deleted files in the background, so a brick tries this often, a tick apart.
-const ATTEMPTS_AFTER_DISCARD: usize = 5;
 
 fn can_skip(node: &Node) -> bool {
     node.state().is_ok_and(|state| state.cluster_version >= CLUSTER_VERSION_0_4)
@@ -46,6 +41,11 @@ async fn send(node: &Arc<Node>, volume: &VolumeState, action: SnapshotAction) {
 pub(super) fn stage(node: &Arc<Node>, bricks: &Bricks, volume: &VolumeState, restore: &Restore) {
     let volume = &drained::for_restore(volume);
     let (number, awaited) = (restore.number, &restore.pending - &skipped(&volume.map));
+    if may_discard(volume) {
+        takeover::send(node, volume, MirrorAction::Discard { number });
+    }
+    let offers = discard_offers(volume);
+    let working = &awaited - &offers;
     // The volume and the snapshot have to be closed here.
     node.state().iter().for_each(|state| bricks.follow(state));
     let is_cancelled = || {
@@ -53,17 +53,29 @@ pub(super) fn stage(node: &Arc<Node>, bricks: &Bricks, volume: &VolumeState, res
         !bricks.is_on() || !node.state().is_ok_and(|state| state.volume_by_id(volume.map.id).is_some_and(is_wanted))
     };
     for set in volume.map.live_sets() {
-        let Some(member) = set.member_on(node.id).filter(|it| awaited.contains(&it.brick)) else { continue };
+        let Some(member) = set.member_on(node.id).filter(|it| working.contains(&it.brick)) else { continue };
         let reason = |error: anyhow::Error| format!("brick {}:{}: {error:#}", member.node_name, member.path);
         let attempt = || stage_restore((volume, restore), (set, member), is_cancelled);
-        let action = match making_room(node, (volume, number), member, attempt) {
+        let offer = || takeover::send(node, volume, MirrorAction::OfferDiscard { number, brick: member.brick });
+        let action = match takeover::making_room(volume, member, attempt) {
             Ok(()) => SnapshotAction::Staged { number, brick: member.brick },
             Err(_) if is_cancelled() => return,
+            Err(error) if lacks_space(&error) && takeover::has_open_cycle(volume) => {
+                let Err(error) = takeover::check_room(volume, restore, member) else {
+                    offer();
+                    continue;
+                };
+                SnapshotAction::Fail { number, reason: reason(error) }
+            }
             // A heal would need even more space.
             Err(error) if lacks_space(&error) || !can_skip(node) => {
                 SnapshotAction::Fail { number, reason: reason(error) }
             }
             Err(error) if error.is::<DamagedImage>() && may_become_last_source(node, volume, set, member.brick) => {
+                // This brick waits for the others, so they must not wait for it.
+                if !offers.is_empty() {
+                    offer();
+                }
                 for away in
                     set.members.iter().filter(|it| awaited.contains(&it.brick) && node.peers.is_known_away(it.node))
                 {
@@ -79,34 +91,6 @@ pub(super) fn stage(node: &Arc<Node>, bricks: &Bricks, volume: &VolumeState, res
         };
         block_on(send(node, volume, action));
     }
-}
-
-/// Runs `attempt`. If an unfinished cycle of a mirror fills the brick, this deletes it and tries again. The cluster
-/// records that first, and then refuses to start the volume without a restore.
-fn making_room(
-    node: &Arc<Node>,
-    (volume, number): (&VolumeState, u64),
-    member: &MemberMap,
-    attempt: impl Fn() -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let (mut result, brick) = (attempt(), Path::new(&member.path));
-    let discard = Command::Mirror { volume: volume.map.id, action: MirrorAction::Discard { number }, now_ms: now_ms() };
-    if result.as_ref().is_err_and(lacks_space)
-        && matches!(Mirrors::of(&volume.map).role(), Some(Role::Copying | Role::Discarded))
-        && read_identity(brick)?.is_some_and(|it| (it.volume, it.brick) == (volume.map.id, member.brick))
-        && block_on(node.propose_for_brick(discard))
-    {
-        tracing::warn!(brick = member.path, "deleting a mirror's unfinished cycle to make room for the restore");
-        swap::discard_contents(brick)?;
-        for _ in 0..ATTEMPTS_AFTER_DISCARD {
-            result = attempt();
-            if !result.as_ref().is_err_and(lacks_space) {
-                break;
-            }
-            std::thread::sleep(TICK);
-        }
-    }
-    result
 }
 
 /// Whether a brick with a damaged image tries again instead of being skipped. If all images of a set are damaged, the
@@ -169,5 +153,6 @@ fn way_out(
         return Some((FAIL_AFTER + worked, vec![SnapshotAction::Fail { number, reason }]));
     }
     let skips = away.iter().map(|it| SnapshotAction::Skip { number, brick: it.brick, reason: unreachable(it) });
-    (absent == awaited).then(|| (SKIP_AFTER, skips.collect()))
+    let working = &awaited - &discard_offers(volume);
+    (!absent.is_empty() && working.is_subset(&absent)).then(|| (SKIP_AFTER, skips.collect()))
 }

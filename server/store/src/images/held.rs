@@ -25,6 +25,8 @@ const FILES_PER_STEP: usize = 32;
 const SAMPLES_PER_FILE: u64 = 16;
 /// What an inode and its names take, unless a subvolume shares them.
 const INODE_BYTES: u64 = 600;
+/// What a file system needs to create the last files of a restore.
+const WORKING_BYTES: u64 = 512 << 10;
 
 /// Measures a brick with the images of these ascending numbers. `pace` gets the time of each step, and may rest.
 pub fn estimate(brick: &Path, numbers: &[u64], pace: impl Fn(Duration)) -> Result<Estimate, Errno> {
@@ -51,6 +53,25 @@ pub fn estimate(brick: &Path, numbers: &[u64], pace: impl Fn(Duration)) -> Resul
 pub fn by_newest(brick: &Path, number: u64, older: Option<u64>) -> Result<u64, Errno> {
     let others = [Some(brick.to_owned()), older.map(|older| path_of(brick, older))];
     Survey { time: TIME_MAX, pace: &std::thread::sleep, is_sampled: false }.beyond(&path_of(brick, number), &others)
+}
+
+/// The bytes that the restore of an image would lack after `swap::discard_contents`. The new log takes the old one's space.
+/// This examines all files, because the result is a small difference of large sums.
+pub fn lacking_after_discard(brick: &Path, number: u64) -> anyhow::Result<u64> {
+    let mut survey = Survey { time: Duration::MAX, pace: &drop::<Duration>, is_sampled: false };
+    let (image, copies_data) = (path_of(brick, number), super::lacks_reflinks(brick));
+    let needed = survey.sum(&image, |found| {
+        Some(INODE_BYTES + open(&image, found).filter(|_| copies_data).map_or(0, |it| it.allocated))
+    })?;
+    let inode_bytes = if btrfs::is_subvolume(brick) { 0 } else { INODE_BYTES };
+    let own = |extent: &Extent| if is_shared(extent) { 0 } else { extent.length };
+    let data = |file: Opened| if copies_data { file.allocated } else { sum_extents(&file, own).unwrap_or(0) };
+    let freed = survey.sum(brick, |found| Some(inode_bytes + open(brick, found).map_or(0, data)))?;
+    let ballast = fs::lstat(brick.join(DOT_DIR).join("ballast")).map_or(0, |it| it.st_blocks as u64 * 512);
+    let root = File::open(brick)?;
+    fs::flush_file_system(&root)?;
+    let disk = fs::fstatvfs(&root)?;
+    Ok((needed + WORKING_BYTES).saturating_sub(disk.f_bavail * disk.f_frsize + freed + ballast))
 }
 
 struct Survey<'a> {

@@ -114,16 +114,23 @@ pub fn run_if_due(brick: &Path, expected: &BrickIdentity) -> anyhow::Result<()> 
 
 /// Deletes a closed brick's files, and keeps its identity and its images. Only a swap makes it usable again.
 pub fn discard_contents(brick: &Path) -> io::Result<()> {
-    for dir in [brick.to_owned(), brick.join(DOT_DIR).join("handles")] {
-        for entry in fs::read_dir(dir)? {
-            match entry? {
-                (path, _) if path.ends_with(DOT_DIR) => {}
-                (path, rustix::fs::FileType::Directory) => fs::remove_tree(&path)?,
-                (path, _) => fs::remove_file(path)?,
-            }
+    // The log goes first. Without it, even an older cluster state cannot serve what is left.
+    for name in ["log", "ballast", "spare", "ledger", "orphans", "handles"] {
+        remove_entries(brick.join(DOT_DIR), |path| path.ends_with(name))?;
+    }
+    remove_entries(brick.to_owned(), |path| !path.ends_with(DOT_DIR))?;
+    flush(brick)
+}
+
+fn remove_entries(dir: PathBuf, is_unwanted: impl Fn(&Path) -> bool) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        match entry? {
+            (path, _) if !is_unwanted(&path) => {}
+            (path, rustix::fs::FileType::Directory) => fs::remove_tree(&path)?,
+            (path, _) => fs::remove_file(path)?,
         }
     }
-    flush(brick)
+    Ok(())
 }
 
 fn set_aside(brick: &Path, staging: &Path) -> io::Result<()> {

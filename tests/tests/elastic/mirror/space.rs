@@ -1,10 +1,11 @@
 //! Full sources and targets.
 
 use super::needs;
-use super::sites::{ONE_BRICK, Sites, VOLUME, WITHIN};
+use super::sites::{ONE_BRICK, Shape, Sites, VOLUME, WITHIN};
 use anyhow::ensure;
-use brickfs_tests::case::case;
+use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::run::shell;
 use std::time::Duration;
 
 #[test]
@@ -44,6 +45,33 @@ fn a_small_target_is_refused_and_a_full_one_recovers_and_can_take_over() {
         sites.near.nodes.kill(1)?;
         sites.far.ctl(&format!("mirror take-over {VOLUME}"))?;
         ensure!(sites.far.edit("ls; cat work; echo 3 >next; sync next")? == "work\n2\n");
+        Ok(())
+    });
+}
+
+/// The target has a copy of `work` and of 8 MiB in `old`. A cycle has deleted `old` and failed, and other data fills the disk.
+fn filled_during_a_cycle(case: &Case, far: &Shape) -> anyhow::Result<Sites> {
+    let sites = Sites::start(case, &ONE_BRICK, far, Duration::ZERO)?;
+    sites.near.edit("echo 1 >work; yes | head -c 8M >old")?;
+    sites.mirror("run --copy")?.ok()?;
+    sites.near.edit("rm old")?;
+    // That is too little for the target's snapshot.
+    sites.far.leave_free(16)?;
+    sites.mirror("run")?.refused(1)?;
+    shell(
+        r#"for _ in 1 2; do sync -f "$1"; cat /dev/zero >>"$1/filler" || true; done"#,
+        &[&sites.far.disks[0].path()],
+    )?
+    .ok()?;
+    Ok(sites)
+}
+
+#[test]
+fn a_target_that_other_data_has_filled_during_a_cycle_takes_over() {
+    case(&needs(), |case| {
+        let sites = filled_during_a_cycle(case, &ONE_BRICK)?;
+        sites.far.ctl(&format!("mirror take-over {VOLUME}"))?;
+        ensure!(sites.far.edit("cat work; wc -l <old")? == "1\n4194304\n");
         Ok(())
     });
 }
