@@ -250,11 +250,7 @@ impl Site {
             report = self.order(SnapshotOrder::List {})?;
         }
         let reason = report.failure.map_or("it was cancelled".to_owned(), |it| it.reason);
-        ensure!(
-            report.last_restore != before,
-            "{} stays stopped, because '{name}' was not restored: {reason}",
-            self.label
-        );
+        ensure!(report.last_restore != before, "{}: '{name}' was not restored: {reason}", self.label);
         Ok(())
     }
 

@@ -107,7 +107,15 @@ fn release_or_restore(site: &Site, volume: &str, wanted: Option<&str>) -> anyhow
     if report.started {
         site.call(&AdminCall::VolumeStop { name: volume.to_owned() })?;
     }
-    site.restore(&name)
+    site.restore(&name).inspect_err(|_| {
+        // The obstacle may be a rebalance, which ends only while the volume runs. A start would cancel a running restore.
+        if report.started
+            && site.settle().is_ok_and(|it| it.restoring.is_none())
+            && let Err(error) = site.call(&AdminCall::VolumeStart { name: volume.to_owned() })
+        {
+            notice::report(&format!("warning: the volume stays stopped, but its snapshots can be mounted: {error:#}"));
+        }
+    })
 }
 
 /// The first cycle may have been recorded already, although it has changed nothing.

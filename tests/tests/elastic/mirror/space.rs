@@ -5,6 +5,7 @@ use super::sites::{ONE_BRICK, Shape, Sites, VOLUME, WITHIN};
 use anyhow::ensure;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::run::shell;
 use std::time::Duration;
 
@@ -73,5 +74,19 @@ fn a_target_that_other_data_has_filled_during_a_cycle_takes_over() {
         sites.far.ctl(&format!("mirror take-over {VOLUME}"))?;
         ensure!(sites.far.edit("cat work; wc -l <old")? == "1\n4194304\n");
         Ok(())
+    });
+}
+
+#[test]
+fn a_takeover_that_cannot_fit_deletes_nothing_and_leaves_the_volume_running() {
+    case(&needs(), |case| {
+        // Without reflinks, `old` needs its space again.
+        let sites = filled_during_a_cycle(case, &Shape { kind: Kind::Ext4, ..ONE_BRICK })?;
+        let take_over = || sites.far.nodes.brickctl(1, &["mirror", "take-over", VOLUME]);
+        ensure!(take_over()?.refused(1)?.contains("more free space"));
+        sites.far.edit("cat work")?;
+        std::fs::remove_file(sites.far.disks[0].path().join("filler"))?;
+        eventually_ok("the takeover succeeds", WITHIN, || take_over()?.ok())?;
+        sites.far.edit("test -s old; mkdir own").map(drop)
     });
 }
