@@ -108,7 +108,9 @@ impl Claim<'_> {
         self.pairing.claim(None)?;
         match names(self.pairing.snapshots_of(target)?).pop() {
             Some(snapshot) if gaps::report(&self.target.files)?.is_none() => {
-                target.change(MirrorAction::Finish { pair, snapshot, gaps: None })
+                target.change(MirrorAction::Finish { pair, snapshot, gaps: None })?;
+                // The target may have an unfinished cycle, so it must not stay idle if this run fails.
+                self.pairing.begin()
             }
             _ => Ok(()),
         }
