@@ -101,6 +101,7 @@ impl Simulated {
             lock_key: Arc::default(),
             restore: Arc::default(),
             retries: Arc::default(),
+            reports: Arc::default(),
         }
     }
 }

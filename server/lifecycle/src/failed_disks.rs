@@ -9,7 +9,7 @@
 //! To a brick, a reopening is a crash of `brickd`, or a power loss if any sync has failed (`DiskError`). A brick without
 //! replicas recovers together with the volume's other bricks on its node, so the host reopens all of them.
 //!
-//! Only the thread that opens a shard's bricks calls these functions. They wait for disks, but not under the shard's lock.
+//! These functions wait for disks, but not under the shard's lock.
 
 use crate::ways::Ways;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
@@ -76,7 +76,7 @@ fn tend_open(volume: &Volume, set: &SetMap, member: &MemberMap, ways: &Ways) -> 
             return true;
         }
     }
-    close(volume, set.id, member, next);
+    close(volume, set.id, member, next, ways);
     false
 }
 
@@ -87,10 +87,12 @@ fn flush_or_mark(volume: &Volume, set: SetId, member: &MemberMap, ways: &Ways) -
     flush.is_some_and(|flush| flush().is_ok() || DiskError::mark(member, &ways.notes).is_ok())
 }
 
-fn close(volume: &Volume, set: SetId, member: &MemberMap, reason: &str) {
+fn close(volume: &Volume, set: SetId, member: &MemberMap, reason: &str, ways: &Ways) {
     let mut state = volume.lock();
+    let id = state.map.id;
     // A new map or a stop may have closed it meanwhile.
     let Some(engine) = state.brick(set).filter(|engine| engine.needs_reopening()) else { return };
+    ways.reports.keep(id, engine);
     engine.recall_all_leases();
     tracing::warn!(volume = %state.map.name, brick = member.path, "the brick is closed: {reason}");
     state.clients.forget_results(set, None);
@@ -98,6 +100,24 @@ fn close(volume: &Volume, set: SetId, member: &MemberMap, reason: &str) {
     // Closing may wait for the disk.
     drop(state);
     drop(closed);
+}
+
+/// Saves what the next opening of a shard's bricks has to know. `is_reopening` is false if an operator stops the volume.
+pub fn before_stop(volume: &Volume, node: NodeId, ways: &Ways, is_reopening: bool) {
+    let mut state = volume.lock();
+    let map = state.map.clone();
+    match is_reopening {
+        true => state.bricks().for_each(|engine| ways.reports.keep(map.id, engine)),
+        false => ways.reports.forget(map.id),
+    }
+    let failed: Vec<SetId> = state.bricks().filter(|engine| engine.has_failed()).map(|engine| engine.id()).collect();
+    drop(state);
+    // The state directory may have been full when a brick failed.
+    for set in failed {
+        if let Some(member) = map.sets[usize::from(set.0)].member_on(node) {
+            flush_or_mark(volume, set, member, ways);
+        }
+    }
 }
 
 /// Counts an attempt to open a closed brick, if one is due. Otherwise returns the state of its disk.

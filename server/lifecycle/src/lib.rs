@@ -4,6 +4,7 @@ pub mod checksums;
 pub mod conversion;
 pub mod failed_disks;
 pub mod open;
+pub mod reports;
 pub mod retries;
 pub mod slots;
 pub mod snapshots;

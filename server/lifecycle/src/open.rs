@@ -265,6 +265,7 @@ pub(super) fn open_set(
         engine.store().note_loss(Position::default());
     }
     engine.read_loss().map_err(open_error)?;
+    ways.reports.restore(map.id, &mut engine);
     Ok((engine, effects))
 }
 

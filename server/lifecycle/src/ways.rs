@@ -1,6 +1,7 @@
 //! What the host supplies to the bricks that it opens: routes to other nodes and to the manager, clocks and disks.
 
 use crate::open::Machine;
+use crate::reports::Reports;
 use crate::retries::Retries;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
@@ -45,6 +46,8 @@ pub struct Ways {
     pub machine: Arc<dyn Machine>,
     /// When failed bricks are reopened.
     pub retries: Arc<Retries>,
+    /// The damage that closed bricks have reported.
+    pub reports: Arc<Reports>,
     /// See `World::cluster_version`.
     pub cluster_version: Arc<AtomicU32>,
     /// See `World::lock_key`.

@@ -316,6 +316,7 @@ impl Opened {
             lock_key: Arc::default(),
             restore: Arc::default(),
             retries: Arc::default(),
+            reports: Arc::default(),
         }
     }
 

@@ -194,3 +194,23 @@ fn a_replicated_volume_with_a_dead_disk_can_be_stopped() {
         Ok(())
     });
 }
+
+#[test]
+fn a_brick_that_returns_by_itself_still_reports_its_damage() {
+    case(LOOP_MOUNT, |case| {
+        let mut thin = Thin::start(case, 1, "")?;
+        thin.volume.nodes.stop(1)?;
+        fs::remove_dir_all(thin.volume.members(0)[0].1.join(".brickfs/orphans"))?;
+        thin.volume.nodes.start(1)?;
+        let reports_damage = || -> anyhow::Result<()> {
+            let status = thin.volume.status(2)?;
+            ensure!(status.to_string().contains("orphans was missing"), "{status:#}");
+            Ok(())
+        };
+        eventually_ok("the damage is reported", WITHIN, reports_damage)?;
+        rustix::fs::syncfs(File::open(thin.disk.path())?)?;
+        thin.disk.lose_power()?;
+        eventually_ok("brickd has released the disk", WITHIN, || thin.disk.mount_again())?;
+        eventually_ok("the damage is reported again", WITHIN, reports_damage)
+    });
+}

@@ -19,6 +19,11 @@ const TEST_EVERY: Duration = Duration::from_millis(500);
 pub struct ReadError(pub(super) Arc<OnceLock<Errno>>);
 
 impl ReadError {
+    /// The error that was kept.
+    pub fn first(&self) -> Option<Errno> {
+        self.0.get().copied()
+    }
+
     /// Keeps the error if it comes from the disk.
     pub fn note(&self, error: Errno) {
         if error.is_of_disk() && error != Errno::ENXIO {

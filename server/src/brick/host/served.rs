@@ -15,6 +15,7 @@ use crate::brick::activity::Activity;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{CallHeader, Fop};
 use brickfs_common::ids::{ClientId, SetId, VolumeId};
+use brickfs_lifecycle::failed_disks::before_stop;
 use brickfs_lifecycle::upkeep;
 use brickfs_volume::recovery::pending_scan;
 use brickfs_volume::replication::leaseless_reads;
@@ -248,6 +249,8 @@ impl Served {
         let has_new_brick = self.await_annexes(|set| self.index_of(set) == index);
         let step = || match is_stopped {
             true => {
+                let is_reopening = self.wants_reopening.load(Ordering::Relaxed);
+                before_stop(&shard.volume, self.context.node, &shard.ways, is_reopening);
                 upkeep::stop(&shard.volume);
                 drop(lock(&shard.reopening));
             }

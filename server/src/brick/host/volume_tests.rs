@@ -77,6 +77,7 @@ pub fn ways(notes: &Path, asked: &Arc<Mutex<Vec<SetAsk>>>) -> Ways {
         lock_key: Arc::default(),
         restore: Arc::default(),
         retries: Arc::default(),
+        reports: Arc::default(),
     }
 }
 
