@@ -78,7 +78,7 @@ pub fn run() -> ExitCode {
 enum End {
     /// It was asked to.
     Stopped,
-    /// The node is a member of another cluster now.
+    /// The node is a member of another cluster now, or has to reopen its cluster store.
     Rejoined,
 }
 

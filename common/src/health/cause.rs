@@ -57,7 +57,7 @@ macro_rules! causes {
 causes! {
     NoMajority, "no-majority", Degraded, "start brickd on the missing nodes, or restore network connectivity to them";
     NoLeader, "no-leader", Degraded, "try again in a few seconds, then see 'brickctl cluster raft'";
-    RaftStopped, "raft-stopped", Degraded, "check the disk and the free space of its state directory, then restart brickd";
+    RaftStopped, "raft-stopped", Degraded, "check the disk and the free space of its state directory; the node resumes once that disk works";
     VotersChanging, "voters-changing", Degraded, "try again in a few seconds, then see 'brickctl cluster raft'";
     Unconfirmed, "unconfirmed", Unknown, "try again in a few seconds";
     NodeUnreachable, "node-unreachable", Degraded, "start brickd on that node, or restore network connectivity to it";

@@ -62,6 +62,7 @@ mod snapshots;
 mod spares;
 mod standstill;
 pub mod startup;
+mod state_disk;
 pub mod stopping;
 mod task_table;
 mod ticks;

@@ -46,7 +46,7 @@ pub enum CommandError {
     #[error("it is unknown whether the command ran ({0}): check before you try again")]
     Unknown(String),
     /// The node's Raft member has ended.
-    #[error("Raft has stopped on this node ({0}): see the log, fix the cause and restart brickd")]
+    #[error("Raft has stopped on this node ({0}): see the log; after a disk error, it resumes once the disk works")]
     Ended(String),
     /// This node was removed from its cluster.
     #[error("this node was removed from its cluster: stop brickd, remove its state directory, start it and join again")]

@@ -7,14 +7,17 @@ use anyhow::bail;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 const FILE: &str = "reserve";
 const RESERVE_BYTES: u64 = 8 << 20;
 /// The room that a start or a sync needs.
 const NEEDED_BYTES: u64 = 2 << 20;
+/// systemd gives up on a service after five starts in 10 s. This delay of a failed start keeps it trying until there is room.
+const REFUSAL_DELAY: Duration = Duration::from_secs(2);
 
 /// Makes sure that there is room to open the store, and takes the reserve if there is room for that too.
 pub fn prepare(state: &Path) -> anyhow::Result<()> {
@@ -27,10 +30,22 @@ pub fn prepare(state: &Path) -> anyhow::Result<()> {
     let has_room = allocate(&path, NEEDED_BYTES, 0);
     drop(fs::remove_file(&path));
     if !has_room {
-        bail!("the file system of {} is full: free at least 10 MiB there and start brickd again", state.display());
+        std::thread::sleep(REFUSAL_DELAY);
+        bail!("the file system of {} is full: free at least 10 MiB there", state.display());
     }
     report_full(state);
     Ok(())
+}
+
+/// Succeeds if the disk has room for a start with the reserve, and stores a block. It gives up the reserve.
+pub fn test_disk(state: &Path) -> io::Result<()> {
+    let path = state.join(FILE);
+    let result = match allocate(&path, RESERVE_BYTES + NEEDED_BYTES, 0) {
+        true => File::create(&path).and_then(|mut file| file.write_all(&[1; 4_096]).and_then(|()| file.sync_all())),
+        false => Err(io::ErrorKind::StorageFull.into()),
+    };
+    drop(fs::remove_file(&path));
+    result
 }
 
 /// Gives up the reserve if the file system is nearly full. The next start takes it again.

@@ -25,6 +25,7 @@ use crate::manager::restore::Restoring;
 use crate::manager::set_asks::SetAsks;
 use crate::manager::set_care;
 use crate::manager::standstill;
+use crate::manager::state_disk;
 use crate::manager::ticks::every;
 use crate::security::audit::Audit;
 use crate::security::authority::{Authority, Grant};
@@ -287,6 +288,7 @@ impl Opened {
         drop(self.thread.run(node.clone().follow_clock(settings.clone())));
         drop(self.thread.run(node.clone().elect_on_slow_disks()));
         drop(self.thread.run(recovery::watch_store(node.clone())));
+        drop(self.thread.run(state_disk::restart_when_writable(node.clone())));
         drop(self.thread.run(node.clone().announce_addresses()));
         let tell = node.clone().tell(settings.clone());
         if node.is_alone() {

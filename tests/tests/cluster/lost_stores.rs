@@ -150,7 +150,16 @@ fn a_node_starts_and_commits_on_a_full_state_disk() {
         nodes.start(1)?;
         nodes.make_volume(1, "kept")?;
 
+        // Raft stops, and resumes by itself.
+        eventually("Raft has stopped", HEALTHY_TIMEOUT, || {
+            let has_stopped = |error: anyhow::Error| format!("{error:#}").contains("Raft has stopped");
+            shell(fill, &[&filler]).is_ok() && nodes.token(1).is_err_and(has_stopped)
+        })?;
+        fs::remove_file(&filler).at(&filler)?;
+        wait_recovered(&nodes, "kept")?;
+
         // The reserve is used up too.
+        fs::remove_file(nodes.state_dir(1).join("reserve"))?;
         nodes.stop(1)?;
         shell(fill, &[&filler])?.ok()?;
         nodes.launch(1)?;

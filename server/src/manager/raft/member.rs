@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::NodeId;
 use bytes::Bytes;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, InitializeError, RaftError};
+use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, InitializeError, RaftError};
 use openraft::raft::VoteRequest;
 use openraft::{ChangeMembers, Config, EmptyNode, Raft, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
@@ -232,6 +232,11 @@ impl RaftMember {
     /// Why this member has ended, if it has.
     pub fn fault(&self) -> Option<String> {
         self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string)
+    }
+
+    /// Whether it has ended because of an error of its store.
+    pub fn has_store_failed(&self) -> bool {
+        matches!(self.raft.metrics().borrow().running_state, Err(Fatal::StorageError(_)))
     }
 
     /// Waits for a leader.
