@@ -11,6 +11,10 @@ use crate::membership::set::Standing;
 use crate::volume_spec::spare_after_ms;
 use std::collections::BTreeMap;
 
+/// A failed brick reopens by itself within minutes, and may get in sync each time. So its downtime is forgotten only once it has
+/// worked for this long. Otherwise a disk that fails again and again would never be replaced.
+const PROBATION_MS: u64 = 3_600_000;
+
 /// The downtime of each brick and incarnation since it last worked in sync. It adds up, so that a disk that fails during
 /// each heal becomes overdue, and a reboot during a long heal does not.
 #[derive(Debug, Default)]
@@ -20,6 +24,8 @@ pub struct Downtimes(BTreeMap<(BrickId, u64), Downtime>);
 struct Downtime {
     total_ms: u64,
     is_down: bool,
+    /// What is left of `PROBATION_MS`.
+    probation_ms: u64,
 }
 
 impl Downtimes {
@@ -32,8 +38,13 @@ impl Downtimes {
                     let (key, is_down) = ((member.brick, member.incarnation), is_down(volume, set, member));
                     let before = earlier.get(&key).copied().unwrap_or_default();
                     let total_ms = before.total_ms + if is_down && before.is_down { elapsed_ms } else { 0 };
-                    if is_down || !set.in_sync.contains(&member.brick) || volume.outage(member).is_some() {
-                        self.0.insert(key, Downtime { total_ms, is_down });
+                    let probation_ms = match volume.outage(member).map(|fault| fault.cause) {
+                        Some(Cause::DiskFailed) => PROBATION_MS,
+                        _ => before.probation_ms.saturating_sub(elapsed_ms),
+                    };
+                    let works = !is_down && set.in_sync.contains(&member.brick) && volume.outage(member).is_none();
+                    if !works || probation_ms > 0 {
+                        self.0.insert(key, Downtime { total_ms, is_down, probation_ms });
                     }
                 }
             }

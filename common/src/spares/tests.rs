@@ -264,3 +264,18 @@ fn the_pool_follows_bricks_nodes_and_volumes() {
     site.run(Command::DeleteVolume { name: "v".into() });
     assert_eq!(Vec::from_iter(Pool::of(&site.state).free().map(|spare| spare.node)), [node(1)]);
 }
+
+#[test]
+fn a_disk_that_keeps_failing_is_replaced_although_its_brick_gets_in_sync_each_time() {
+    for (working_minutes, expected) in [(5, "filling"), (61, "ready")] {
+        let mut site = Site::with_spares_on(&[3]);
+        for _ in 0..4 {
+            site.lose(2);
+            site.outages.insert(brick(2), Cause::DiskFailed);
+            site.after(10);
+            site.heal(2);
+            site.after(working_minutes);
+        }
+        assert_eq!(site.after(0), [expected]);
+    }
+}
