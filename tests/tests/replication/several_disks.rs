@@ -252,3 +252,29 @@ fn an_unreplicated_brick_goes_on_while_another_disk_of_its_volume_is_frozen() {
         volume.unmount()
     });
 }
+
+#[test]
+fn a_frozen_disk_that_was_added_at_run_time_stops_no_other_brick() {
+    case(HANGING_DISK, |case| {
+        let dir = case.in_memory()?;
+        let (disks, nodes) = (make_disks(&dir)?, Nodes::cluster(&dir, 1)?);
+        nodes.make_volume_over(1, VOLUME, 1, &[brick_of(&disks[0])])?;
+        let volume = mount(&nodes, 1, VOLUME, &dir.join("m"))?;
+        let locked = open(&volume, &make_file_on(&disks[0], &volume, "locked")?)?;
+        locks::set(&locked, Lock::Exclusive, WHOLE_FILE)?;
+        nodes.brickctl(1, &["volume", "add-brick", VOLUME, &brick_on(1, &brick_of(&disks[1])), "--force"])?.ok()?;
+        write_and_read(&locked).context("a file that was locked before the disk was added")?;
+        drop(locked);
+        let well = open(&volume, &make_file_on(&disks[0], &volume, "a")?)?;
+        let late = volume.path().join(make_file_on(&disks[1], &volume, "b")?);
+        write_and_read(&well)?;
+        let frozen = disks[1].freeze()?;
+        let writer = begin_write(&late)?;
+        wait_blocked(&nodes, 1)?;
+        wait_not_responding(&nodes, 1, VOLUME, &brick_of(&disks[1]))?;
+        write_and_read(&well)?;
+        drop((frozen, well));
+        end_write(writer, &late)?;
+        volume.unmount()
+    });
+}

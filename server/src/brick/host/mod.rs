@@ -9,6 +9,7 @@
 //! | `served` | opens a volume, brings its shards to each new map, and closes it |
 //! | `annexes` | serves a brick that is to replace another one of this node |
 //! | `placement` | decides which sets belong to which shard |
+//! | `shard_list` | holds the shards, which can be added while the volume runs |
 //! | `leases` | keeps a client's lease in the shards that get none of its calls |
 //! | `shard` | the ways into a shard: replication messages, calls of other sets, questions of the manager |
 //! | `periodic` | a shard's timers |
@@ -30,6 +31,7 @@ mod probes;
 mod queries;
 mod served;
 mod shard;
+mod shard_list;
 mod silence;
 mod stalls;
 pub mod status;

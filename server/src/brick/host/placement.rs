@@ -4,93 +4,104 @@
 //! Bricks without replicas must share a shard whenever they share a device. They keep no records of their transactions
 //! with each other then, and every later start has to come to the same conclusion.
 //!
-//! The shards are made when the volume is opened. A set that is added later joins the shard of its device, or else the
-//! first shard, until the next time.
+//! A set is placed when it first has a brick on this node, and keeps its shard until the volume is closed. So no two
+//! shards ever serve one set, even if they follow different maps.
 
-use super::{Shard, lock};
+use super::{Context, Shard, lock};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::fop::CallHeader;
 use brickfs_common::ids::{ClientId, NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
 use brickfs_store::images::btrfs::device_of;
-use brickfs_volume::Slot;
-use std::collections::HashMap;
+use brickfs_volume::{Slot, Volume};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// The shard of each set.
 #[derive(Default)]
 pub(super) struct Placement {
-    /// The device of each shard.
-    devices: Vec<u64>,
-    /// The shard of each set. It only grows.
-    shards: Mutex<Vec<usize>>,
+    /// The cluster had two nodes when the volume was opened.
+    is_pair: bool,
+    /// The device of each shard. It is held while a shard is added, and taken before `shards` and `Served::life`.
+    devices: Mutex<Vec<u64>>,
+    /// The shard of each set that has had a brick here. It only grows.
+    shards: Mutex<BTreeMap<SetId, usize>>,
+    /// The unreplicated sets whose bricks did not open with the volume, and why.
+    failures: OnceLock<Vec<(SetId, String)>>,
     /// The set of each result that the effect logs held when the volume was opened.
     results: OnceLock<HashMap<(ClientId, u64), SetId>>,
 }
 
-/// The device of each set's brick from set `first` on, if this node has one. Waits for their disks.
-fn devices_of(map: &VolumeMap, node: NodeId, first: usize) -> Vec<Option<u64>> {
+/// The device of this node's brick in each of the sets. Waits for their disks.
+fn devices_of(sets: &[&SetMap], node: NodeId) -> Vec<Option<u64>> {
     // A replica whose disk is missing may return on any device, so it gets a number that no device has.
     let unknown = |set: &SetMap| (set.members.len() > 1).then_some(u64::MAX - u64::from(set.id.0));
-    map.sets.iter().skip(first).map(|set| device_of(set.member_on(node)?.path.as_ref()).ok().or(unknown(set))).collect()
+    sets.iter().map(|&set| device_of(set.member_on(node)?.path.as_ref()).ok().or(unknown(set))).collect()
 }
 
 impl Placement {
     /// Looks at the bricks. `is_pair` says that the cluster has two nodes.
-    pub fn find(map: &VolumeMap, node: NodeId, is_pair: bool) -> Placement {
-        // Reads without a lease look at all local replicas under one lock (PROTOCOL 24).
-        if is_pair && reads_without_lease(&map.options) && map.live_sets().any(|set| set.members.len() > 1) {
-            return Placement::default();
-        }
-        Placement::of(&devices_of(map, node, 0))
-    }
-
-    fn of(bricks: &[Option<u64>]) -> Placement {
-        let mut placement = Placement::default();
-        for device in bricks.iter().flatten() {
-            if !placement.devices.contains(device) {
-                placement.devices.push(*device);
-            }
-        }
-        placement.add(0, bricks);
+    pub fn find(map: &VolumeMap, context: &Context, is_pair: bool) -> Placement {
+        let placement = Placement { is_pair, ..Placement::default() };
+        placement.follow(map, context, |_| ());
         placement
     }
 
-    /// Places the sets that a map adds. Each shard calls this before it takes over the map.
-    pub fn follow(&self, map: &VolumeMap, node: NodeId) {
-        if self.count() > 1 {
-            let first = lock(&self.shards).len();
-            self.add(first, &devices_of(map, node, first));
-        }
+    /// Places the sets that get their first brick here. Each shard calls this before it takes over the map.
+    /// `add_shard` gets the index of each further shard, before any set is placed there.
+    pub fn follow(&self, map: &VolumeMap, context: &Context, add_shard: impl Fn(usize)) {
+        let here = map.sets.iter().filter(|set| set.member_on(context.node).is_some());
+        let new: Vec<&SetMap> = here.filter(|set| !lock(&self.shards).contains_key(&set.id)).collect();
+        // Reads without a lease look at all local replicas under one lock (PROTOCOL 24).
+        let may_stand_in =
+            self.is_pair && reads_without_lease(&map.options) && map.live_sets().any(|set| set.members.len() > 1);
+        let devices =
+            if may_stand_in && self.count() == 1 { vec![None; new.len()] } else { devices_of(&new, context.node) };
+        new.iter().zip(devices).for_each(|(set, device)| self.place(set.id, device, &add_shard));
     }
 
-    /// Places the sets from `first` on, unless another thread has.
-    fn add(&self, first: usize, bricks: &[Option<u64>]) {
-        let shard_of = |brick: &Option<u64>| self.devices.iter().position(|it| Some(*it) == *brick).unwrap_or(0);
-        let mut shards = lock(&self.shards);
-        let placed = shards.len() - first;
-        shards.extend(bricks.iter().skip(placed).map(shard_of));
+    /// Places a set, unless another thread has. Without a device it joins the first shard.
+    fn place(&self, set: SetId, device: Option<u64>, add_shard: impl Fn(usize)) {
+        let mut devices = lock(&self.devices);
+        if lock(&self.shards).contains_key(&set) {
+            return;
+        }
+        if let Some(device) = device.filter(|device| !devices.contains(device)) {
+            // The first shard exists even on a node without bricks.
+            if !devices.is_empty() {
+                add_shard(devices.len());
+            }
+            devices.push(device);
+        }
+        lock(&self.shards).insert(set, devices.iter().position(|it| Some(*it) == device).unwrap_or(0));
     }
 
     /// The number of shards, which is at least 1.
     pub fn count(&self) -> usize {
-        self.devices.len().max(1)
+        lock(&self.devices).len().max(1)
     }
 
     /// The shard that answers for a set, also if that only means saying that the set is elsewhere.
     pub fn index_of(&self, set: SetId) -> usize {
-        lock(&self.shards).get(usize::from(set.0)).copied().unwrap_or(0)
+        lock(&self.shards).get(&set).copied().unwrap_or(0)
     }
 
     /// Tells all shards which unreplicated bricks have not opened. Those stay closed in this run, so no fsync should wait for them.
     pub fn share_failures(&self, map: &VolumeMap, shards: &[Arc<Shard>]) {
+        let mut failures = Vec::new();
         for set in map.live_sets().filter(|set| set.members.len() == 1) {
-            let at = usize::from(set.id.0);
-            let reason = match &shards[self.index_of(set.id)].volume.lock().sets[at] {
-                Slot::Failed(reason) => reason.clone(),
-                Slot::Open(_) | Slot::Elsewhere => continue,
-            };
-            shards.iter().for_each(|shard| shard.volume.lock().sets[at] = Slot::Failed(reason.clone()));
+            if let Slot::Failed(reason) = &shards[self.index_of(set.id)].volume.lock().sets[usize::from(set.id.0)] {
+                failures.push((set.id, reason.clone()));
+            }
+        }
+        self.failures.get_or_init(|| failures);
+        shards.iter().for_each(|shard| self.tell_failures(&shard.volume));
+    }
+
+    /// Tells one shard what `share_failures` has found.
+    pub fn tell_failures(&self, volume: &Volume) {
+        for (set, reason) in self.failures.get().into_iter().flatten() {
+            volume.lock().sets[usize::from(set.0)] = Slot::Failed(reason.clone());
         }
     }
 
@@ -121,17 +132,21 @@ mod tests {
 
     #[test]
     fn bricks_share_a_shard_exactly_if_they_share_a_device() {
-        let placement = Placement::of(&[None, Some(7), Some(3), Some(7), None, Some(9), Some(3)]);
-        assert_eq!((placement.count(), lock(&placement.shards).clone()), (3, vec![0, 0, 1, 0, 0, 2, 1]));
-        assert_eq!(placement.index_of(SetId(100)), 0);
-        assert_eq!((Placement::of(&[None]).count(), Placement::default().count()), (1, 1));
+        let (placement, added) = (Placement::default(), Mutex::new(Vec::new()));
+        assert_eq!(placement.count(), 1);
+        for (set, device) in (0..).zip([None, Some(7), Some(3), Some(7), None, Some(9), Some(3)]) {
+            placement.place(SetId(set), device, |index| lock(&added).push(index));
+        }
+        assert_eq!([0, 1, 2, 3, 4, 5, 6, 100].map(|set| placement.index_of(SetId(set))), [0, 0, 1, 0, 0, 2, 1, 0]);
+        assert_eq!((placement.count(), lock(&added).clone()), (3, vec![1, 2]));
     }
 
     #[test]
-    fn an_added_set_joins_the_shard_of_its_device_and_stays_there() {
-        let placement = Placement::of(&[Some(7), Some(3)]);
-        placement.add(2, &[Some(3), Some(5)]);
-        placement.add(2, &[None, None, Some(3)]);
-        assert_eq!(*lock(&placement.shards), [0, 1, 1, 0, 1]);
+    fn a_set_is_placed_after_its_shard_exists_and_stays_there() {
+        let placement = Placement::default();
+        placement.place(SetId(1), Some(7), |_| panic!("the first shard exists"));
+        placement.place(SetId(0), Some(3), |_| assert_eq!(placement.index_of(SetId(0)), 0));
+        placement.place(SetId(0), Some(5), |_| panic!("the set has a shard"));
+        assert_eq!(placement.index_of(SetId(0)), 1);
     }
 }

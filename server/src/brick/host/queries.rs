@@ -114,7 +114,7 @@ impl Host {
     fn bricks_of(served: &Served) -> Vec<BrickStatus> {
         let node = served.context.node;
         let (answers, map) = (served.ask_all(move |volume| statuses(node, volume)), served.newest_map());
-        let silent = map.sets.iter().filter(|set| answers[served.index_of(set.id)].is_none());
+        let silent = map.sets.iter().filter(|set| matches!(answers.get(served.index_of(set.id)), Some(None)));
         let mut bricks: Vec<BrickStatus> =
             silent.filter_map(|set| brick_status(node, set, &Slot::Failed(String::new()))).collect();
         bricks.iter_mut().for_each(|brick| brick.take_offline(probes::not_responding()));

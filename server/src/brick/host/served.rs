@@ -10,6 +10,7 @@
 use super::leases::Leases;
 use super::placement::Placement;
 use super::shard::Shard;
+use super::shard_list::ShardList;
 use super::{Context, Silence, lock, periodic, queries, stalls};
 use crate::brick::activity::Activity;
 use brickfs_common::cluster::map::VolumeMap;
@@ -59,7 +60,7 @@ pub struct Served {
     /// Set before the bricks are opened.
     placement: OnceLock<Arc<Placement>>,
     /// Set when the bricks are open. Never empty.
-    shards: OnceLock<Vec<Arc<Shard>>>,
+    shards: OnceLock<ShardList>,
     life: Mutex<Life>,
     /// The annexes that are closing a brick which has joined its set.
     joined: Mutex<Vec<(SetId, Arc<Served>)>>,
@@ -101,6 +102,12 @@ struct Follower {
     is_closed: bool,
     /// A step has panicked, so the shard may be left between two maps.
     has_panicked: bool,
+}
+
+impl Follower {
+    fn at(applied: u64) -> Follower {
+        Follower { applied, busy_since: None, is_closed: false, has_panicked: false }
+    }
 }
 
 impl Life {
@@ -163,7 +170,7 @@ impl Served {
     fn open(self: &Arc<Self>, is_pair: bool) -> Option<()> {
         let Version { applied, map } = lock(&self.life).wanted.clone();
         self.await_annexes(|_| true);
-        let placement = self.placement.get_or_init(|| Arc::new(Placement::find(&map, self.context.node, is_pair)));
+        let placement = self.placement.get_or_init(|| Arc::new(Placement::find(&map, &self.context, is_pair)));
         let lane = self.context.scheduler.lane(placement.count());
         let open = |index| {
             let (served, placement, map) = (self.clone(), placement.clone(), map.clone());
@@ -175,24 +182,39 @@ impl Served {
             return None;
         }
         placement.find_results(&map, &shards);
-        shards[1..].iter().for_each(|shard| shard.volume.lock().locks.join(&shards[0].volume.lock().locks));
         shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
         placement.share_failures(&map, &shards);
         let mut life = lock(&self.life);
-        life.followers =
-            vec![Follower { applied, busy_since: None, is_closed: false, has_panicked: false }; shards.len()];
+        life.followers = vec![Follower::at(applied); shards.len()];
         life.shown = Version { applied, map: map.clone() };
         drop(life);
-        for (index, shard) in self.shards.get_or_init(|| shards).iter().enumerate() {
-            periodic::start(self, shard);
-            self.context.scheduler.handle().spawn(stalls::watch(self.clone(), index));
-        }
+        let count = self.shards.get_or_init(|| ShardList::new(shards)).all().len();
+        (0..count).for_each(|index| self.start_timers(index));
         let volumes: Vec<_> = self.shards().iter().map(|shard| shard.volume.clone()).collect();
         match volumes.len() > 1 && map.live_sets().all(|set| set.members.len() == 1) {
             true => pending_scan::scan_together(volumes),
             false => volumes.iter().for_each(pending_scan::mend_beside),
         }
         Some(())
+    }
+
+    fn start_timers(self: &Arc<Self>, index: usize) {
+        periodic::start(self, &self.shards()[index]);
+        self.context.scheduler.handle().spawn(stalls::watch(self.clone(), index));
+    }
+
+    /// Adds a shard without bricks, so this waits for no disk. It gets them with its next map, as a node without bricks
+    /// would. The caller is another shard's step, which keeps the volume from counting as closed meanwhile.
+    fn add_shard(self: &Arc<Self>, placement: &Arc<Placement>, index: usize) {
+        let Version { applied, map } = lock(&self.life).shown.clone();
+        let shard = Shard::open(self, (placement.clone(), index), applied, &map);
+        placement.tell_failures(&shard.volume);
+        if let Some(list) = self.shards.get() {
+            list.put(index, shard);
+        }
+        lock(&self.life).followers.push(Follower::at(applied));
+        self.start_timers(index);
+        self.wake_followers(&mut lock(&self.life));
     }
 
     /// Keeps a set's shard from following further maps until a stopped annex has closed the set's new brick.
@@ -255,7 +277,9 @@ impl Served {
                 drop(lock(&shard.reopening));
             }
             false => {
-                self.placement.get().into_iter().for_each(|placement| placement.follow(&wanted.map, self.context.node));
+                if let Some(placement) = self.placement.get() {
+                    placement.follow(&wanted.map, &self.context, |index| self.add_shard(placement, index));
+                }
                 upkeep::update_map(&shard.volume, self.context.node, wanted.applied, (*wanted.map).clone());
             }
         };
@@ -350,7 +374,12 @@ impl Served {
 
     /// The shards. There is at least one in every volume that the host hands out.
     pub fn shards(&self) -> &[Arc<Shard>] {
-        self.shards.get().map_or(&[], Vec::as_slice)
+        self.shards.get().map_or(&[], ShardList::all)
+    }
+
+    /// Signals each new shard from now on. `None` if the volume is not open.
+    pub fn new_shards(&self) -> Option<watch::Receiver<()>> {
+        self.shards.get().map(ShardList::changes)
     }
 
     /// The index of the shard that runs a call. A retry is readdressed to the set that has its result.
@@ -368,7 +397,9 @@ impl Served {
 
     /// That shard.
     pub fn shard_of(&self, set: SetId) -> &Arc<Shard> {
-        &self.shards()[self.index_of(set)]
+        // In this order, because a shard is listed before it gets a set.
+        let index = self.index_of(set);
+        &self.shards()[index]
     }
 
     /// A shard for work that asks all sets: one that responds, if there is any.

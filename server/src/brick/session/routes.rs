@@ -5,6 +5,7 @@
 //!
 //! A shard that hangs must not hold up the session. If it is stalled at the handshake, or its queue stays full, the session
 //! drops its calls. When the shard responds again the session ends, and the client resends those calls in order.
+//! It also ends when the volume gets a new shard, which needs a handshake.
 
 use super::queue::{Combine, Ender, Queue, ReplyTo, Request};
 use crate::brick::host::{Heard, Served};
@@ -27,6 +28,8 @@ const FULL_QUEUE_PATIENCE: Duration = Duration::from_secs(2);
 pub(super) const NOT_RESPONDING: &str =
     "a brick of the volume is not responding on this node, possibly because its disk hangs";
 
+const NEW_SHARD: &str = "the volume has another disk on this node: reconnect";
+
 /// The queues of a session.
 pub(super) struct Routes {
     pub served: Arc<Served>,
@@ -47,6 +50,7 @@ impl Routes {
         ender: &Ender,
     ) -> Result<(Routes, Accepted), String> {
         let heard = Heard::new(hello.session);
+        end_at_new_shard(&served, ender.clone());
         let asked = (0..served.shards().len()).map(|index| ask_shard(&served, index, (node, owner), hello));
         let answers = try_join_all(asked).await?;
         if answers.iter().all(Option::is_none) {
@@ -74,6 +78,9 @@ impl Routes {
 
     /// Passes on a call that took `bytes` on the wire. Waits while its queue is full.
     pub async fn push(&mut self, mut request: Request, bytes: usize) -> Result<(), Status> {
+        if self.queues.len() < self.served.shards().len() {
+            return Err(Status::unavailable(NEW_SHARD));
+        }
         if let [Some(queue)] = &self.queues[..] {
             queue.push(request, bytes).await;
             return Ok(());
@@ -106,7 +113,7 @@ impl Routes {
     }
 
     async fn push_to(&mut self, index: usize, request: Request, bytes: usize) {
-        let Some(queue) = &self.queues[index] else { return };
+        let Some(Some(queue)) = self.queues.get(index) else { return };
         if timeout(FULL_QUEUE_PATIENCE, queue.push(request, bytes)).await.is_err() {
             // The queue's task ends the session when it has run the calls that it has.
             self.queues[index] = None;
@@ -169,6 +176,16 @@ fn add_lapsed(volume: &Volume, part: &mut Hello, other_locks: Vec<OwnedLock>) {
         };
         part.locks.extend(other_locks.into_iter().find(is_here));
     }
+}
+
+fn end_at_new_shard(served: &Served, ender: Ender) {
+    let Some(mut new_shards) = served.new_shards() else { return };
+    tokio::spawn(async move {
+        tokio::select! {
+            Ok(()) = new_shards.changed() => ender.end(NEW_SHARD),
+            () = ender.0.closed() => {}
+        }
+    });
 }
 
 fn end_when_responding(served: &Served, index: usize, ender: Ender) {

@@ -22,7 +22,7 @@ pub mod lock_table;
 mod lock_terms;
 pub mod locks;
 pub mod lost_writes;
-pub(crate) mod node_locks;
+pub mod node_locks;
 pub mod orphans;
 mod reclaims;
 pub(crate) mod tokens;

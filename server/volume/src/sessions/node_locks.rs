@@ -7,6 +7,7 @@ use brickfs_common::ids::Gfid;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// One shard's handle.
+#[derive(Clone)]
 pub struct NodeLocks {
     tables: Arc<Mutex<Vec<LockTable>>>,
     own: usize,
