@@ -278,3 +278,25 @@ fn a_frozen_disk_that_was_added_at_run_time_stops_no_other_brick() {
         volume.unmount()
     });
 }
+
+#[test]
+fn a_replicated_volume_opens_without_its_frozen_disk_and_takes_it_in_later() {
+    case(HANGING_DISK, |case| {
+        let two = TwoDisks::start(case)?;
+        two.nodes.brickctl(1, &["volume", "stop", VOLUME])?.ok()?;
+        let frozen = two.of_backups[0].freeze()?;
+        let line = two.nodes.brickctl(1, &["volume", "start", VOLUME])?.refused(1)?;
+        ensure!(line.contains("takes effect when it responds"), "{line}");
+        wait_not_responding(&two.nodes, 1, VOLUME, &brick_of(&two.of_backups[0]))?;
+        let mounted = two.mount("m")?;
+        let well = open(&mounted, &make_file_on(&two.disks[0], &mounted, "a")?)?;
+        write_and_read(&well)?;
+        drop(frozen);
+        eventually_ok("all replicas are in sync", Duration::from_secs(60), || {
+            two.nodes.brickctl(1, &["volume", "status", VOLUME, "--check"])?.ok().map(drop)
+        })?;
+        write_and_read(&well)?;
+        drop(well);
+        mounted.unmount()
+    });
+}

@@ -7,6 +7,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `served` | opens a volume, brings its shards to each new map, and closes it |
+//! | `opening` | opens the shards, and goes on without those that are late |
 //! | `annexes` | serves a brick that is to replace another one of this node |
 //! | `placement` | decides which sets belong to which shard |
 //! | `shard_list` | holds the shards, which can be added while the volume runs |
@@ -25,6 +26,7 @@ pub mod closed;
 pub mod inquiries;
 mod leases;
 pub mod mounts;
+mod opening;
 mod periodic;
 mod placement;
 mod probes;

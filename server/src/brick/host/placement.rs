@@ -7,15 +7,20 @@
 //! A set is placed when it first has a brick on this node, and keeps its shard until the volume is closed. So no two
 //! shards ever serve one set, even if they follow different maps.
 
+use super::opening::receive_for;
 use super::{Context, Shard, lock};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::fop::CallHeader;
-use brickfs_common::ids::{ClientId, NodeId, SetId};
+use brickfs_common::ids::{ClientId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
 use brickfs_store::images::btrfs::device_of;
 use brickfs_volume::{Slot, Volume};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, mpsc};
+use std::time::Duration;
+
+/// How long a replica's disk may take to name its device. A shard that waits this long over a map is not stalled yet.
+const DEVICE_PATIENCE: Duration = Duration::from_secs(3);
 
 /// The shard of each set.
 #[derive(Default)]
@@ -32,11 +37,22 @@ pub(super) struct Placement {
     results: OnceLock<HashMap<(ClientId, u64), SetId>>,
 }
 
-/// The device of this node's brick in each of the sets. Waits for their disks.
-fn devices_of(sets: &[&SetMap], node: NodeId) -> Vec<Option<u64>> {
-    // A replica whose disk is missing may return on any device, so it gets a number that no device has.
+/// The device of this node's brick in each of the sets. Waits for their disks, but only briefly for those of replicas.
+fn devices_of(sets: &[&SetMap], context: &Context) -> Vec<Option<u64>> {
+    let (lane, (sender, results)) = (context.scheduler.lane(sets.len()), mpsc::sync_channel(sets.len()));
+    for set in sets {
+        let Some(member) = set.member_on(context.node) else { continue };
+        let (id, path, sender) = (set.id, member.path.clone(), sender.clone());
+        lane.spawn(Box::new(move || sender.send((id, device_of(path.as_ref()).ok())).unwrap_or(())));
+    }
+    drop(sender);
+    let found: BTreeMap<SetId, Option<u64>> = match sets.iter().all(|set| set.members.len() > 1) {
+        true => receive_for(&results, DEVICE_PATIENCE).into_iter().collect(),
+        false => results.iter().collect(),
+    };
+    // A replica whose disk is missing or hangs may be on any device, so it gets a number that no device has.
     let unknown = |set: &SetMap| (set.members.len() > 1).then_some(u64::MAX - u64::from(set.id.0));
-    sets.iter().map(|&set| device_of(set.member_on(node)?.path.as_ref()).ok().or(unknown(set))).collect()
+    sets.iter().map(|&set| found.get(&set.id).copied().flatten().or(unknown(set))).collect()
 }
 
 impl Placement {
@@ -55,8 +71,7 @@ impl Placement {
         // Reads without a lease look at all local replicas under one lock (PROTOCOL 24).
         let may_stand_in =
             self.is_pair && reads_without_lease(&map.options) && map.live_sets().any(|set| set.members.len() > 1);
-        let devices =
-            if may_stand_in && self.count() == 1 { vec![None; new.len()] } else { devices_of(&new, context.node) };
+        let devices = if may_stand_in && self.count() == 1 { vec![None; new.len()] } else { devices_of(&new, context) };
         new.iter().zip(devices).for_each(|(set, device)| self.place(set.id, device, &add_shard));
     }
 

@@ -11,7 +11,7 @@ use super::leases::Leases;
 use super::placement::Placement;
 use super::shard::Shard;
 use super::shard_list::ShardList;
-use super::{Context, Silence, lock, periodic, queries, stalls};
+use super::{Context, Silence, lock, opening, periodic, stalls};
 use crate::brick::activity::Activity;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{CallHeader, Fop};
@@ -20,8 +20,6 @@ use brickfs_lifecycle::failed_disks::before_stop;
 use brickfs_lifecycle::upkeep;
 use brickfs_volume::recovery::pending_scan;
 use brickfs_volume::replication::leaseless_reads;
-use futures::executor::block_on;
-use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -171,31 +169,47 @@ impl Served {
         let Version { applied, map } = lock(&self.life).wanted.clone();
         self.await_annexes(|_| true);
         let placement = self.placement.get_or_init(|| Arc::new(Placement::find(&map, &self.context, is_pair)));
-        let lane = self.context.scheduler.lane(placement.count());
-        let open = |index| {
-            let (served, placement, map) = (self.clone(), placement.clone(), map.clone());
-            lane.run(move || Shard::open(&served, (placement, index), applied, &map))
-        };
-        let shards: Vec<_> = block_on(join_all((0..placement.count()).map(open))).into_iter().flatten().collect();
-        if shards.len() < placement.count() {
-            shards.iter().for_each(|shard| upkeep::stop(&shard.volume));
-            return None;
-        }
+        let (shards, late) = opening::open_shards(self, placement, applied, &map)?;
         placement.find_results(&map, &shards);
-        shards.iter().for_each(|shard| queries::report_bricks(self.context.node, &shard.volume));
         placement.share_failures(&map, &shards);
+        let open: Vec<usize> = (0..shards.len()).filter(|index| !shards[*index].health.is_stalled()).collect();
         let mut life = lock(&self.life);
-        life.followers = vec![Follower::at(applied); shards.len()];
+        // Opening is the current step of a late shard, so its placeholder takes none and a stop waits for it.
+        life.followers = vec![Follower { busy_since: Some(Instant::now()), ..Follower::at(0) }; shards.len()];
+        open.iter().for_each(|index| life.followers[*index] = Follower::at(applied));
         life.shown = Version { applied, map: map.clone() };
         drop(life);
-        let count = self.shards.get_or_init(|| ShardList::new(shards)).all().len();
-        (0..count).for_each(|index| self.start_timers(index));
-        let volumes: Vec<_> = self.shards().iter().map(|shard| shard.volume.clone()).collect();
+        self.shards.get_or_init(|| ShardList::new(shards));
+        self.on_thread(move |served| {
+            for (index, shard) in late {
+                served.on_thread(move |served| served.admit_late(index, shard, applied));
+            }
+        });
+        open.iter().for_each(|index| self.start_timers(*index));
+        let volumes: Vec<_> = open.iter().map(|index| self.shards()[*index].volume.clone()).collect();
         match volumes.len() > 1 && map.live_sets().all(|set| set.members.len() == 1) {
             true => pending_scan::scan_together(volumes),
             false => volumes.iter().for_each(pending_scan::mend_beside),
         }
         Some(())
+    }
+
+    /// Replaces a placeholder by its shard. It stays if opening the shard has panicked.
+    fn admit_late(self: &Arc<Self>, index: usize, shard: Option<Arc<Shard>>, applied: u64) {
+        let admit = || {
+            self.shards.get()?.put(index, shard?);
+            self.start_timers(index);
+            pending_scan::mend_beside(&self.shards()[index].volume);
+            Some(())
+        };
+        let has_panicked = !matches!(catch_unwind(AssertUnwindSafe(admit)), Ok(Some(())));
+        if has_panicked {
+            tracing::error!(volume = %self.map().name, "cannot open the volume: stop it and start it again");
+        }
+        let mut life = lock(&self.life);
+        life.followers[index] = Follower { has_panicked, ..Follower::at(applied) };
+        self.wake_followers(&mut life);
+        self.progress.notify_all();
     }
 
     fn start_timers(self: &Arc<Self>, index: usize) {

@@ -42,6 +42,11 @@ impl Health {
         *self.is_stalled.borrow()
     }
 
+    /// Marks a shard that is not watched as stalled for good.
+    pub(super) fn stall(&self) {
+        self.is_stalled.send_replace(true);
+    }
+
     /// Waits until the shard is not stalled.
     pub async fn responds(&self) {
         self.is_stalled.subscribe().wait_for(|is_stalled| !is_stalled).await.ok();
