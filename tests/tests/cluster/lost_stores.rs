@@ -145,21 +145,21 @@ fn a_node_starts_and_commits_on_a_full_state_disk() {
         nodes.add_at(place, Some(disk.path().join("state")))?;
         let filler = disk.path().join("filler");
         let fill = r#"for size in 1M 1k 1k; do dd if=/dev/zero of="$1" bs=$size oflag=append conv=notrunc; sync "$1"; done; :"#;
-        nodes.stop(1)?;
-        shell(fill, &[&filler])?.ok()?;
-        nodes.start(1)?;
-        nodes.make_volume(1, "kept")?;
 
-        // Raft stops, and resumes by itself.
+        // Raft stops, and resumes by itself. Only a new store has no free segments to reuse.
         eventually("Raft has stopped", HEALTHY_TIMEOUT, || {
             let has_stopped = |error: anyhow::Error| format!("{error:#}").contains("Raft has stopped");
             shell(fill, &[&filler]).is_ok() && nodes.token(1).is_err_and(has_stopped)
         })?;
         fs::remove_file(&filler).at(&filler)?;
-        wait_recovered(&nodes, "kept")?;
+        eventually("Raft runs again", HEALTHY_TIMEOUT, || nodes.token(1).is_ok())?;
+
+        nodes.stop(1)?;
+        shell(fill, &[&filler])?.ok()?;
+        nodes.start(1)?;
+        nodes.make_volume(1, "kept")?;
 
         // The reserve is used up too.
-        fs::remove_file(nodes.state_dir(1).join("reserve"))?;
         nodes.stop(1)?;
         shell(fill, &[&filler])?.ok()?;
         nodes.launch(1)?;
