@@ -160,9 +160,17 @@ impl Site {
         }
     }
 
-    /// Makes an admin call to its cluster.
+    /// Makes an admin call to its cluster. It waits for an election, during which a node refuses such calls.
     pub fn call(&self, request: &AdminCall) -> anyhow::Result<AdminResult> {
-        call(&self.door, request).context(self.label.clone())
+        let end = Instant::now() + TIMEOUT;
+        loop {
+            match call(&self.door, request) {
+                Err(error) if format!("{error:#}").contains("cannot reach the leader: try") && Instant::now() < end => {
+                    interrupts::sleep_until(Instant::now() + POLL_EVERY)?;
+                }
+                result => return result.context(self.label.clone()),
+            }
+        }
     }
 
     fn describe(&self, asks_bricks: bool) -> anyhow::Result<MirrorReport> {
