@@ -61,7 +61,11 @@ fn a_working_brick_fills_its_replacement_on_the_same_node() {
             workers.go_on(5)
         });
         all_is_there(mount.path(), &workers.end(run)?)?;
-        ensure!(fs::read_dir(path.join(".brickfs/snapshots"))?.count() == 1, "the new brick lacks the snapshot");
+        let images = fs::read_dir(path.join(".brickfs/snapshots"))?.flatten();
+        ensure!(
+            images.filter(|it| it.path().join(".brickfs").exists()).count() == 1,
+            "the new brick lacks the snapshot"
+        );
         mount.unmount()?;
         volume.nodes.start(2)?;
         volume.wait_whole(3)?;
