@@ -94,7 +94,14 @@ fn confirm(volume: &Volume, set: SetId, path: &Path) {
     let Some(brick) = replica.or(state.map.sets.get(usize::from(set.0)).map(|set| set.primary)) else { return };
     drop(state);
     let is_readable = matches!(test_disk(path, brick), DiskState::Working | DiskState::Unwritable);
-    volume.lock().brick(set).into_iter().for_each(|engine| engine.confirm_failed_probe(is_readable));
+    let is_hidden = replica.is_some() && matches!(path.try_exists(), Ok(false));
+    let mut state = volume.lock();
+    let Some(engine) = state.brick(set) else { return };
+    engine.confirm_failed_probe(is_readable);
+    // Below another mount, or after a lazy unmount, its descriptors work. But comparisons and heals use its path.
+    if is_hidden && !engine.has_failed() && !engine.disk().is_wiped() {
+        engine.disk_failed("the lookup of its directory", Errno::EIO);
+    }
 }
 
 pub(super) fn not_responding() -> Fault {
