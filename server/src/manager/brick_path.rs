@@ -97,8 +97,23 @@ pub fn check_brick_but(
     }
     if !force {
         check_settings(&checked)?;
+        if let [Ok(fstab), Ok(mounts)] = ["/etc/fstab", "/proc/self/mounts"].map(fs::read_to_string)
+            && let Some(point) = missing_mount(&checked.resolved, &fstab, &mounts)
+        {
+            bail!("brick {}: the disk of {} is not mounted: mount it, or use --force", checked.brick, point.display());
+        }
     }
     Ok(checked)
+}
+
+/// The mount point that fstab intends for a path, if the path lies on a file system above it instead.
+fn missing_mount(path: &Path, fstab: &str, mounts: &str) -> Option<PathBuf> {
+    let deepest = |table: &str| {
+        let lines = table.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let points = lines.filter_map(|line| line.split_whitespace().nth(1));
+        points.map(|point| PathBuf::from(point.replace(r"\040", " "))).filter(|point| path.starts_with(point)).max()
+    };
+    deepest(fstab).filter(|intended| deepest(mounts).is_some_and(|actual| actual < *intended))
 }
 
 /// Refuses a file system that may not keep what it is given.
@@ -305,5 +320,14 @@ mod tests {
         fs::create_dir_all(dir.path().join("real/.brickfs")).unwrap();
         fs::write(dir.path().join("real/.brickfs/format"), "{}").unwrap();
         assert!(error_of(&dir.path().join("link/b")).contains("a brick"));
+    }
+
+    #[test]
+    fn a_path_below_an_unmounted_disk_is_recognised() {
+        let (fstab, mounts) =
+            ("a / xfs\nb /srv/d1/ xfs\nc /srv/d2 xfs\n#d /srv/d3 xfs", "a / xfs\ne /srv xfs\nc /srv/d2 xfs");
+        let missing = |path: &str| missing_mount(Path::new(path), fstab, mounts);
+        assert_eq!(missing("/srv/d1/brick"), Some("/srv/d1".into()));
+        assert_eq!(["/srv/d2/brick", "/srv/d3/brick", "/srv/d10/brick"].map(missing), [None, None, None]);
     }
 }
