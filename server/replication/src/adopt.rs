@@ -49,11 +49,13 @@ impl Primary {
         let known = self.flushed.entry(from).or_default();
         *known = report.flushed.max(*known);
         // Of one that lost power its mark alone counts.
-        if report.is_cut && !report.lost_power && base.map.in_sync.contains(&from) {
+        let is_cut = report.is_cut && !report.lost_power && base.map.in_sync.contains(&from);
+        // A failed brick refuses to report. One that reports after such a refusal has been reopened.
+        if let Some(stream) = self.streams.get_mut(&from) {
+            stream.has_failed = is_cut;
+        }
+        if is_cut {
             // It has more in doubt than there can be: it leaves, and is compared in full.
-            if let Some(stream) = self.streams.get_mut(&from) {
-                stream.has_failed = true;
-            }
             return;
         }
         let run = report.run;
