@@ -51,6 +51,9 @@ fn all_report(watched: &Watched, volume: &str, cause: &str, impact: &str) -> any
         let metrics = watched.get(ASKED, "/metrics")?;
         let sample = format!("brickfs_problems{{volume=\"{volume}\",cause=\"{cause}\",impact=\"{impact}\"}}");
         ensure!(metrics.contains(&sample) && metrics.contains("brickfs_cluster_healthy 0"), "{metrics}");
+        // The failover from a dead disk makes a set unavailable for a moment.
+        let mut own = metrics.lines().filter(|it| it.starts_with(&format!("brickfs_problems{{volume=\"{volume}\"")));
+        ensure!(impact != "degraded" || own.all(|it| !it.contains("impact=\"unavailable\"")), "{metrics}");
         Ok(metrics)
     })?;
     let alerts = format!("alertname=~\"BrickfsVolume.*\",volume=\"{volume}\"");
