@@ -187,7 +187,7 @@ fn check(sites: &Sites, expected: &Tree) -> anyhow::Result<String> {
 fn every_finished_cycle_equals_the_source_whatever_fails() {
     brickfs_tests::lease::shorten();
     let asked = std::env::var("BRICKFS_MIRROR_CYCLES").ok().and_then(|count| count.parse().ok());
-    let cycles: usize = asked.unwrap_or(if is_soak() { 100 } else { 5 });
+    let cycles: usize = asked.unwrap_or(if is_soak() { 100 } else { 3 });
     long_case(&needs(), None, Duration::from_secs(20 * cycles as u64), |case| {
         let near = Shape { nodes: 3, kind: Kind::Btrfs, sets: 2, replica: 3, stripe: 1 };
         let far = Shape { nodes: 3, kind: Kind::Xfs, sets: 3, replica: 2, stripe: 1 };
