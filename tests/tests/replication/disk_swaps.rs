@@ -77,12 +77,13 @@ fn a_working_brick_fills_its_replacement_on_the_same_node() {
 fn a_replica_that_a_new_disk_hides_leaves_its_set_and_is_reset_there() {
     case(LOOP_MOUNT, |case| {
         let dir = case.in_memory()?;
+        fs::create_dir(dir.join("disk-1"))?;
         let volume = Copies::start_in(dir.clone(), 1, 2)?;
         let (mount, brick) = (volume.mount(3, "m")?, brick_on(1, &volume.members(0)[0].1));
         fs::write(mount.path().join("file"), "kept")?;
         mount.unmount()?;
         let _new = disk(&dir, "disk-1")?;
-        volume.nodes.brickctl(3, &["-y", "volume", "reset-brick", VOLUME, &brick, "--force"])?.ok()?;
+        volume.nodes.brickctl(3, &["volume", "reset-brick", VOLUME, &brick, "--force"])?.ok()?;
         volume.wait_whole(3)?;
         volume.members_are_equal()
     });
