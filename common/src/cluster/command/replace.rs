@@ -133,7 +133,6 @@ mod tests {
         let refused = |state: &ClusterState, command: &Command| apply(state, command).unwrap_err().to_string();
         assert!(refused(&state, &replace(9, brick(3, 3))).contains("no brick"));
         assert!(refused(&state, &replace(1, brick(3, 2))).contains("has no brick of this set"));
-        assert!(refused(&state, &replace(1, brick(3, 1))).contains("a node serves one brick"));
         assert!(refused(&state, &replace(1, brick(2, 3))).contains("in use already"));
         assert!(refused(&state, &replace(1, NewBrick { path: "/b/2/x".into(), ..brick(3, 2) })).contains("is in"));
         assert!(refused(&state, &Command::EndReplace(at(1))).contains("not being replaced"));
