@@ -6,7 +6,8 @@ use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::copies::Copies;
 use brickfs_tests::eventually::eventually_ok;
-use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::needs::{LOOP_MOUNT, MOUNT, Need};
 use brickfs_tests::run::shell;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs::{self, File};
@@ -120,6 +121,24 @@ fn a_new_directory_has_the_same_mtime_on_all_replicas() {
             }
         }
         Ok(())
+    });
+}
+
+/// The first replica is on XFS, whose own exchange changes the mtime.
+#[test]
+fn an_exchanged_directory_keeps_its_mtime_on_all_replicas() {
+    case(LOOP_MOUNT, |case| {
+        let dir = case.in_memory()?;
+        let _disk = LoopFs::make(&dir, "disk-1", Kind::Xfs, 320)?;
+        let safe = Copies::start_in(dir, 1, 2)?;
+        let mount = safe.mount_with(1, "m", STRICT)?;
+        shell(r#"cd "$1" && mkdir -p a b/c && touch -d @1000 a && touch -d @2000 b/c"#, &[&mount.path()])?.ok()?;
+        exchange(mount.path(), "a", "b/c").at(mount.path())?;
+        for (_, brick) in safe.members(0) {
+            let mtimes = [stamp(&brick.join("b/c"))?[0], stamp(&brick.join("a"))?[0]];
+            ensure!(mtimes == [1000, 2000], "{} has {mtimes:?}", brick.display());
+        }
+        mount.unmount()
     });
 }
 

@@ -153,7 +153,11 @@ impl PosixStore {
                 let dir = self.entry(&from.parent(), &from.name)?.filter(|meta| meta.kind == Kind::Directory);
                 dirs.extend(dir.map(|meta| (meta.gfid, to)));
             }
-            self.move_dirs(&dirs, |store| store.exchange_physical(one, two))?;
+            // XFS sets the mtime of a directory that an exchange gives another parent. Each replica would have its own.
+            let moved: Vec<Gfid> = dirs.iter().map(|(gfid, _)| *gfid).collect();
+            handover::keeping_mtimes(self, &moved, |store| {
+                store.move_dirs(&dirs, |store| store.exchange_physical(one, two))
+            })?;
         }
         // Both names are looked at first: directories whose handles still lead to the other get them back.
         for place in [one.1, two.1] {
