@@ -57,7 +57,7 @@ impl PosixStore {
             }
             Step::Link { gfid, place } => self.link(Gfid(*gfid), place, at),
             Step::Unlink { gfid, place, rest } => self.unlink(Gfid(*gfid), place, *rest, at),
-            Step::RemoveDir { gfid } => self.remove_dir(Gfid(*gfid)),
+            Step::RemoveDir { gfid } => self.remove_dir_or_copy(Gfid(*gfid)),
             Step::Move { gfid, from, to, replaced } => self.move_name(Gfid(*gfid), from, to, *replaced, at),
             Step::Exchange { first, from, second, to } => self.exchange((Gfid(*first), from), (Gfid(*second), to), at),
             Step::Follow { gfid, to, position } => {

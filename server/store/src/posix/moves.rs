@@ -63,6 +63,14 @@ impl PosixStore {
         Ok(())
     }
 
+    /// A copy may still be in a former parent, which the effect does not touch. That parent keeps its mtime.
+    pub(super) fn remove_dir_or_copy(&mut self, gfid: Gfid) -> Result<(), Errno> {
+        let is_copy = self.meta(&gfid).is_ok_and(|meta| meta.home != self.set);
+        let place = if is_copy { self.dir_place(&gfid)? } else { None };
+        let parent = place.map(|(parent, _)| parent).filter(|parent| *parent != limbo_gfid());
+        handover::keeping_mtimes(self, parent.as_slice(), |store| store.remove_dir(gfid))
+    }
+
     pub(super) fn move_name(
         &mut self,
         gfid: Gfid,

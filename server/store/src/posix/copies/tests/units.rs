@@ -17,7 +17,7 @@ use crate::unreadable::UnreadableStore as _;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
-use brickfs_records::effect::{Claim, Effect, Item, NewObject, Old, Outcome, Place, Rest, Stamp, Step};
+use brickfs_records::effect::{Claim, CopyOf, Effect, Item, NewObject, Old, Outcome, Place, Rest, Stamp, Step};
 use brickfs_records::meta::Position;
 use brickfs_replication::key::{Key, TO_END};
 use bytes::Bytes;
@@ -256,6 +256,18 @@ fn touches_of_a_directory_may_come_in_any_order() {
         }
         assert_eq!(brick.store.attr(&D).unwrap().mtime.sec, 1_000_006);
     }
+}
+
+#[test] // PROTOCOL 26
+fn removing_a_copy_keeps_the_mtime_of_its_parent() {
+    let (mut brick, gfid, home, position) = (brick(), [0xc; 16], SetId(9), Position::default());
+    let copy = CopyOf { gfid, home, position, perm: 0o755, uid: 0, gid: 0, project: 0, default_acl: None };
+    apply(&mut brick, 5, vec![Step::Copy { place: place(D, "copy"), copy }]);
+    apply(&mut brick, 6, vec![Step::TouchDir { gfid: D.0, subdirs: None }]);
+    let before = brick.store.attr(&D).unwrap().mtime;
+    apply(&mut brick, 7, vec![Step::RemoveDir { gfid }]);
+    assert!(!brick.store.has_dir(&Gfid(gfid)).unwrap());
+    assert_eq!(brick.store.attr(&D).unwrap().mtime, before);
 }
 
 #[test] // PROTOCOL 22
