@@ -5,7 +5,7 @@ use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::{Copies, VOLUME};
-use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::needs::{MOUNT, Need, is_soak};
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree, xattrs_of};
@@ -14,8 +14,6 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::Path;
 
-/// Enough of each kind that some of them move, whatever the hashes are.
-const GROUPS: u32 = 24;
 /// Names in each group that are not directories.
 const NAMES: usize = 9;
 const PAST: i64 = 1_100_000_000;
@@ -95,7 +93,9 @@ fn snapshot(pool: &Pool, name: &str) -> anyhow::Result<Tree> {
 fn moves_keep_everything(case: &Case, nodes: usize, replica: usize) -> anyhow::Result<()> {
     let mut pool = Pool::start(case, nodes, 1, replica)?;
     let mount = pool.mount("m")?;
-    (0..GROUPS).try_for_each(|number| make_group(mount.path(), number))?;
+    // Enough of each kind that the rebalance moves some of them. The removal moves the rest.
+    let groups: u32 = if is_soak() { 24 } else { 10 };
+    (0..groups).try_for_each(|number| make_group(mount.path(), number))?;
     set_xattr(mount.path(), "user.root", b"kept")?;
     set_xattr(mount.path(), "system.posix_acl_default", &acl(4000))?;
     lchown(mount.path(), Some(7), Some(8)).at(mount.path())?;
@@ -105,12 +105,12 @@ fn moves_keep_everything(case: &Case, nodes: usize, replica: usize) -> anyhow::R
 
     pool.add_set()?;
     before.must_equal(&snapshot(&pool, "added")?)?;
-    ensure!(moved(&pool.rebalance()?) >= u64::from(GROUPS));
+    ensure!(moved(&pool.rebalance()?) >= u64::from(groups));
     before.must_equal(&snapshot(&pool, "rebalanced")?)?;
     // A removal also moves directories and the root.
     pool.drain_and_commit(0)?;
     before.must_equal(&snapshot(&pool, "drained")?)?;
-    pool.check_bricks(GROUPS as usize * NAMES)?;
+    pool.check_bricks(groups as usize * NAMES)?;
 
     // The first mount still knows the old homes.
     let linked = mount.path().join("group-0/linked");

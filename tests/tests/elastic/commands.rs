@@ -6,7 +6,7 @@ use brickfs_tests::admin::Said;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::nodes::VOLUME;
 use brickfs_tests::run::{program, run};
 use brickfs_tests::tree::{Detail, Tree};
@@ -124,7 +124,9 @@ fn a_rebalance_pauses_resumes_and_stops() {
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 1, 1, 1)?;
         let mount = pool.mount_with("m", &[])?;
-        make_files(mount.path(), "files", 6000, 4000)?;
+        // Half of them move, in batches of 128. The run has to outlast both the pause and the stop.
+        let count = if is_soak() { 6000 } else { 3000 };
+        make_files(mount.path(), "files", count, 4000)?;
         let tree = Tree::of(mount.path(), Detail::Times)?;
         pool.throttle("lazy")?;
         pool.add_set()?;
@@ -141,7 +143,7 @@ fn a_rebalance_pauses_resumes_and_stops() {
         // A restart ends the moves that were under way, and the run must stay paused across it.
         pool.nodes.kill(1)?;
         pool.nodes.start(1)?;
-        pool.check_bricks(6000)?;
+        pool.check_bricks(count)?;
         let at_pause = pool.files_on(1)?.len();
         tree.must_equal(&Tree::of(pool.mount_with("paused", &[])?.path(), Detail::Times)?)?;
         ensure!(pool.status()?["state"] == "paused" && pool.files_on(1)?.len() == at_pause, "files moved in a pause");
@@ -159,7 +161,7 @@ fn a_rebalance_pauses_resumes_and_stops() {
         pool.throttle("aggressive")?;
         ensure!(moved(&pool.rebalance()?) == rest && pool.files_on(1)?.len() as u64 == at_stop + rest);
         tree.must_equal(&Tree::of(mount.path(), Detail::Times)?)?;
-        pool.check_bricks(6000)
+        pool.check_bricks(count)
     });
 }
 
@@ -168,7 +170,9 @@ fn after_a_stopped_removal_the_set_takes_files_again_and_a_rebalance_refills_it(
     case(MOUNT, |case| {
         let mut pool = Pool::start(case, 2, 2, 1)?;
         let mount = pool.mount_with("m", &[])?;
-        make_files(mount.path(), "files", 4000, 4000)?;
+        // The tolerance is six standard deviations of a set's share.
+        let (count, tolerance) = if is_soak() { (4000, 200) } else { (2000, 145) };
+        make_files(mount.path(), "files", count, 4000)?;
         let before = pool.files_on(0)?.len();
         pool.throttle("lazy")?;
         pool.remove(0, "start")?;
@@ -190,10 +194,10 @@ fn after_a_stopped_removal_the_set_takes_files_again_and_a_rebalance_refills_it(
         let tree = Tree::of(mount.path(), Detail::Times)?;
         pool.throttle("aggressive")?;
         pool.rebalance()?;
-        let share = pool.files_on(0)?.len();
-        ensure!((1900..=2300).contains(&share), "the set holds {share} of 4200 files");
+        let (share, total) = (pool.files_on(0)?.len(), count + 200);
+        ensure!(share.abs_diff(total / 2) <= tolerance, "the set holds {share} of {total} files");
         tree.must_equal(&Tree::of(pool.mount_with("again", &[])?.path(), Detail::Times)?)?;
-        pool.check_bricks(4200)
+        pool.check_bricks(total)
     });
 }
 

@@ -4,6 +4,7 @@ use crate::pool::{PATIENCE, Pool, moved};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::mount::Mount;
+use brickfs_tests::needs::is_soak;
 use brickfs_tests::nodes::{Place, VOLUME};
 use brickfs_tests::site::Machine;
 use rand::Rng as _;
@@ -13,7 +14,9 @@ use std::thread;
 use std::time::Duration;
 
 /// The pause of a worker between two steps, which leaves the nodes some CPU on a small machine.
-const PACE: Duration = Duration::from_millis(5);
+fn pace() -> Duration {
+    Duration::from_millis(if is_soak() { 5 } else { 60 })
+}
 
 /// What the operator's thread shares with the workers' threads.
 #[derive(Default)]
@@ -54,7 +57,7 @@ impl Crew {
         while !self.is_over.load(Ordering::Relaxed) {
             step().inspect_err(|_| self.is_over.store(true, Ordering::Relaxed))?;
             self.steps[index].fetch_add(1, Ordering::Relaxed);
-            thread::sleep(PACE);
+            thread::sleep(pace());
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 fn set_xattr(path: &Path, name: &str, value: &[u8]) -> rustix::io::Result<()> {
     rustix::fs::setxattr(path, format!("trusted.{name}"), value, XattrFlags::empty())
@@ -66,10 +67,11 @@ fn a_file_with_very_many_long_names_moves_while_it_is_looked_up() {
         let check = |number: u64| {
             let found = look(&name(number % count))?;
             ensure!(found == before, "name {number} shows {found:?} instead of {before:?}");
-            Ok(())
+            anyhow::Ok(())
         };
         pool.add_set()?;
-        drain_during(&mut pool, check)?;
+        let pause = Duration::from_millis(if is_soak() { 0 } else { 5 });
+        drain_during(&mut pool, |number| check(number).map(|()| std::thread::sleep(pause)))?;
         (0..count).try_for_each(check)?;
         pool.check_bricks(count as usize)
     });

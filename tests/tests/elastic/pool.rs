@@ -10,7 +10,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::is_soak;
 use brickfs_tests::nodes::{Nodes, VOLUME, brick_on, name_of};
 use brickfs_tests::run::{Ran, shell};
-use brickfs_tests::tree::{Detail, Tree};
+use brickfs_tests::tree::{Detail, Tree, make_tree};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -300,6 +300,22 @@ pub fn with<'a>(bricks: &'a [String], more: &[&'a str]) -> Vec<&'a str> {
 /// How many files a status reports as moved.
 pub fn moved(status: &Value) -> u64 {
     status["moved"]["files"].as_u64().unwrap_or(0)
+}
+
+/// Creates `dir-0` and `dir-1` with 20 files each, or all of `make_tree` in a soak run. It does not suit `change_tree`.
+pub fn make_small_tree(root: &Path) -> anyhow::Result<()> {
+    if is_soak() {
+        return make_tree(root);
+    }
+    for directory in 0..2 {
+        let dir = root.join(format!("dir-{directory}"));
+        fs::create_dir(&dir).at(&dir)?;
+        for file in 0..20 {
+            let path = dir.join(format!("file-{file}"));
+            fs::write(&path, format!("{directory} {file}\n").repeat(file * 400)).at(&path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates `count` files of about `bytes` bytes each in ten directories below a new directory `name`.

@@ -3,7 +3,7 @@
 use crate::pool::{Pool, make_files};
 use anyhow::ensure;
 use brickfs_tests::case::case;
-use brickfs_tests::needs::MOUNT;
+use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::nodes::VOLUME;
 use brickfs_tests::quota::{must_report, recount};
 use brickfs_tests::run::shell;
@@ -75,7 +75,7 @@ fn usage_matches_a_recount_after_the_death_of_a_node_and_a_rebalance() {
         let mut pool = Pool::start_striped(case, 3, 1, (2, 2))?;
         let mount = pool.mount("mount")?;
         let (top, inner) = (mount.path().join("top"), mount.path().join("top/inner"));
-        make_files(&top, "inner", 150, 5_000)?;
+        make_files(&top, "inner", if is_soak() { 150 } else { 50 }, 5_000)?;
         make_files(mount.path(), "outside", 20, 5_000)?;
         fs::write(inner.join("striped"), vec![1; 3_000_000])?;
         fs::hard_link(inner.join("striped"), inner.join("dir-1/link"))?;

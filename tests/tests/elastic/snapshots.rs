@@ -1,12 +1,12 @@
 //! Snapshots with real nodes, mounts and file systems.
 
-use crate::pool::{PATIENCE, Pool, make_files, moved, with};
+use crate::pool::{PATIENCE, Pool, make_files, make_small_tree, moved, with};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mount::Mount;
-use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::needs::{MOUNT, Need, is_soak};
 use brickfs_tests::nodes::{VOLUME, brick_on};
 use brickfs_tests::postgres::Postgres;
 use brickfs_tests::run::{programs_dir, shell};
@@ -14,6 +14,7 @@ use brickfs_tests::scrub::Scrub;
 use brickfs_tests::site::{self, Site, errno};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use std::fs;
+use std::path::Path;
 use std::time::Instant;
 
 const DISKS: [Need; 5] = [Need::Root, Need::Fuse, Need::Loop, Need::Program("mkfs.xfs"), Need::Program("mkfs.btrfs")];
@@ -36,14 +37,31 @@ fn must_hold(expected: &Tree, mount: Mount) -> anyhow::Result<()> {
     expected.must_equal(&Tree::of(mount.path(), Detail::Contents)?).and(mount.unmount())
 }
 
+/// Starts a server with pgbench's tables in `data`. Only a soak run builds them there. Other runs copy them in, without
+/// the template databases, which have two thirds of the files.
+fn start_postgres(pool: &Pool, data: &Path, scale: u32) -> anyhow::Result<Postgres> {
+    let built = if is_soak() { data.to_owned() } else { pool.dir.join("built") };
+    let mut postgres = Postgres::init(&built, &pool.dir.join("pg"))?;
+    postgres.start()?;
+    postgres.run("pgbench", &["-i", "-q", "-s", &scale.to_string(), "postgres"])?.ok()?;
+    if !is_soak() {
+        for name in ["template0", "template1"] {
+            postgres.value(&format!("ALTER DATABASE {name} IS_TEMPLATE false"))?;
+            postgres.value(&format!("DROP DATABASE {name}"))?;
+        }
+        postgres.stop("fast")?;
+        shell(r#"cp -a "$1" "$2" && rm -r "$1""#, &[&built, &data])?.ok()?;
+        postgres.start_from(data)?;
+    }
+    Ok(postgres)
+}
+
 /// Takes a snapshot once pgbench has committed `transactions` on tables of this scale factor.
 fn snapshot_pgbench(kind: Kind, scale: u32, transactions: u64) {
     case(&[&DISKS[..], &[Need::Postgres]].concat(), |case| {
         let pool = pool_on(case, kind, 2, (2, 1))?;
         let mount = pool.mount_with("mount", &[])?;
-        let mut postgres = Postgres::init(&mount.path().join("data"), &pool.dir.join("pg"))?;
-        postgres.start()?;
-        postgres.run("pgbench", &["-i", "-q", "-s", &scale.to_string(), "postgres"])?.ok()?;
+        let mut postgres = start_postgres(&pool, &mount.path().join("data"), scale)?;
         let done = |postgres: &Postgres| {
             Ok::<u64, anyhow::Error>(postgres.value("SELECT count(*) FROM pgbench_history")?.parse()?)
         };
@@ -97,7 +115,7 @@ fn a_snapshot_outlasts_overwrites_a_rebalance_a_replaced_brick_and_a_dead_node()
         let mut pool = pool_on(case, Kind::Xfs, 3, (2, 1))?;
         let mount = pool.mount("mount")?;
         make_tree(mount.path())?;
-        make_files(mount.path(), "many", 100, 20_000)?;
+        make_files(mount.path(), "many", if is_soak() { 100 } else { 20 }, 20_000)?;
         // Replicas can differ in the times of empty files, and these checks read from both.
         let (exact, expected) = (pool.tree()?, Tree::of(mount.path(), Detail::Contents)?);
         pool.snapshot("create", &["early"])?.ok()?;
@@ -134,7 +152,7 @@ fn a_striped_volume_is_restored_although_a_node_dies_meanwhile() {
         let mut pool = pool_on(case, Kind::Btrfs, 1, (1, 2))?;
         let mount = pool.mount("mount")?;
         make_tree(mount.path())?;
-        make_files(mount.path(), "striped", 30, 300_000)?;
+        make_files(mount.path(), "striped", if is_soak() { 30 } else { 8 }, 300_000)?;
         let expected = pool.tree()?;
         pool.snapshot("create", &["good"])?.ok()?;
         change_tree(mount.path())?;
@@ -301,7 +319,7 @@ fn a_remote_mount_survives_its_node_and_a_stopped_volume_is_served_without_it() 
     case(MOUNT, |case| {
         let pool = Pool::start(case, 3, 1, 3)?;
         let mount = pool.mount("mount")?;
-        make_tree(mount.path())?;
+        make_small_tree(mount.path())?;
         ensure!(fs::create_dir(mount.path().join(".brickfs-restore-0")).is_err());
         let expected = Tree::of(mount.path(), Detail::Contents)?;
         pool.snapshot("create", &["s", "--copy"])?.ok().and(mount.unmount())?;

@@ -76,11 +76,11 @@ fn glusterfs_refuses_an_adopted_brick_and_continues_with_its_other_replica() {
 fn glusterfs_bricks_without_all_the_data_are_refused() {
     case(&[NEEDS, GLUSTERFS].concat(), |case| {
         let bench = Bench::new(case, Kind::Xfs, 1)?;
-        let volumes = r#"write() { head -c 9M /dev/urandom >"$1/file"; }
-            make() { g volume create "$@" force; [ "$1" != shards ] || g volume set shards features.shard on features.shard-block-size 4MB; start "$1"; on_mount "$1" write; }
+        let volumes = r#"write() { head -c "$([ "$1" = shards ] && echo 9M || echo 256K)" /dev/urandom >"$2/file"; }
+            make() { g volume create "$@" force; [ "$1" != shards ] || g volume set shards features.shard on features.shard-block-size 4MB; start "$1"; on_mount "$1" write "$1"; }
             make spread "$at"/spread{0,1}; make coded disperse 3 "$at"/coded{0,1,2}; make shards "$at/shards"
             make arbiter replica 3 arbiter 1 "$at"/arbiter{0,1,2}; make behind replica 2 "$at"/behind{0,1}
-            g volume reset-brick behind "$at/behind0" start; on_mount behind write
+            g volume reset-brick behind "$at/behind0" start; on_mount behind write behind
             for volume in spread coded shards arbiter behind; do g volume stop $volume; done
             make running "$at/running""#;
         glusterfs(&bench, volumes)?;

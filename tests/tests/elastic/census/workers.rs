@@ -133,13 +133,13 @@ pub struct Lister<'a> {
 
 impl Worker for Lister<'_> {
     fn step(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
-        let (root, dir) = (self.roots[rng.random_range(0..2)], directory(rng.random_range(0..DIRECTORIES)));
-        let mut listed = BTreeSet::new();
+        let (root, number) = (self.roots[rng.random_range(0..2)], rng.random_range(0..DIRECTORIES));
+        let (dir, mut listed) = (directory(number), BTreeSet::new());
         for entry in fs::read_dir(root.join(&dir)).at(&dir)? {
             let path = dir.join(entry.at(&dir)?.file_name());
             ensure!(listed.insert(path.clone()), "{} is listed twice in {}", path.display(), root.display());
         }
-        for resident in self.residents.0.iter().filter(|resident| resident.path.starts_with(&dir)) {
+        for resident in self.residents.0.iter().skip(number).step_by(DIRECTORIES) {
             ensure!(listed.contains(&resident.path), "{} is not listed in {}", resident.path.display(), root.display());
         }
         Ok(())

@@ -7,6 +7,7 @@ use super::volume::Volume;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::mount::Mount;
+use brickfs_tests::needs::is_soak;
 use brickfs_tests::quota::{must_report, recount};
 use brickfs_tests::run::shell;
 use brickfs_tests::site::VOLUME;
@@ -28,8 +29,11 @@ const DATABASE: &str = "database";
 const QUOTAS: [&str; 5] = [ARCHIVE, DATABASE, "work", TREES[0], TREES[1]];
 /// The database keeps a row for each of the last transactions.
 const ROWS: usize = 200;
+
 /// The pause between two steps of a program, which leaves the nodes some CPU.
-const PACE: Duration = Duration::from_millis(40);
+fn pace() -> Duration {
+    Duration::from_millis(if is_soak() { 40 } else { 120 })
+}
 
 /// The steps that the two trees and the database have completed since the last check.
 pub type Progress = [usize; 3];
@@ -100,7 +104,7 @@ impl Load<'_> {
             }
             drop(running);
             self.steps[program].fetch_add(1, SeqCst);
-            thread::sleep(PACE);
+            thread::sleep(pace());
         }
         Ok(())
     }

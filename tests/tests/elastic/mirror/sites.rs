@@ -171,9 +171,9 @@ fn extents(path: &Path) -> anyhow::Result<Vec<u64>> {
     Ok(offsets)
 }
 
-/// Compares two trees with rsync, and then what rsync does not look at. Returns the tree.
+/// Compares two trees with rsync, and then their contents and what else rsync does not look at. Returns the tree.
 pub fn must_equal(source: &Path, target: &Path) -> anyhow::Result<Tree> {
-    let rsync = r#"rsync -aHAXnci --numeric-ids --delete --modify-window=-1 "$1/" "$2/""#;
+    let rsync = r#"rsync -aHAXni --numeric-ids --delete --modify-window=-1 "$1/" "$2/""#;
     let differences = shell(rsync, &[&source, &target])?.ok()?;
     ensure!(differences.is_empty(), "rsync finds differences:\n{differences}");
     let tree = Tree::of(source, Detail::Everything)?;

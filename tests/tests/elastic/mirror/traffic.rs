@@ -3,16 +3,16 @@
 use super::changes::write_random;
 use super::needs;
 use super::sites::{Shape, Sites, VOLUME, WITHIN};
+use crate::pool::make_small_tree;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::loop_fs::Kind;
+use brickfs_tests::needs::is_soak;
 use brickfs_tests::process::Process;
 use brickfs_tests::run::shell;
-use brickfs_tests::tree::make_tree;
 use rustix::process::Signal;
 use std::fs::{self, File};
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
@@ -36,20 +36,22 @@ fn only_changed_blocks_travel_to_a_striped_target_and_an_interrupted_copy_resume
         let live = sites.near.mount(None)?;
         let edit = |line: &str| shell(&format!(r#"cd "$1" && {line}"#), &[&live.path()])?.ok();
         edit("mkdir tree")?;
-        make_tree(&live.path().join("tree"))?;
+        make_small_tree(&live.path().join("tree"))?;
         let image = File::create(live.path().join("image.sparse"))?;
         write_random(&image, 0, 24 * MIB, &mut rng)?;
-        write_random(&image, 48 * MIB, MIB, &mut rng)?;
+        write_random(&image, if is_soak() { 48 * MIB } else { 32 * MIB }, MIB, &mut rng)?;
         image.sync_all()?;
 
-        let (started, mut mirror) = (Instant::now(), sites.spawn("run --bwlimit 8MiB")?);
+        let (started, mut mirror) = (Instant::now(), sites.spawn("run --bwlimit 6MiB")?);
         eventually("half of the data has crossed", WITHIN, || sites.link.bytes() > 16 * MIB)?;
-        ensure!(started.elapsed() > Duration::from_millis(1_800), "the limit does not hold");
+        ensure!(started.elapsed() > Duration::from_millis(2_400), "the limit does not hold");
         Process::open(mirror.id())?.signal(Signal::TERM)?;
         ensure!(mirror.wait()?.code() == Some(1) && sites.far.snapshots()?.is_empty());
         edit("echo late >late")?;
         let resumed = sites.cycle("run")?;
-        ensure!(sites.compare(resumed["snapshot"].as_str().context("no name")?)?.0.contains_key(Path::new("late")));
+        let copy = sites.far.mount(Some(resumed["snapshot"].as_str().context("no name")?))?;
+        ensure!(copy.path().join("late").try_exists()?);
+        copy.unmount()?;
         ensure!(resumed["sent_bytes"].as_u64().is_some_and(|bytes| bytes < 16 * MIB), "{resumed}");
 
         edit("mkdir moved && mv tree moved/elsewhere && mv image.sparse disk.sparse && ln disk.sparse moved/link")?;
