@@ -32,6 +32,7 @@ pub mod movers;
 pub mod needs;
 pub mod net;
 pub mod nodes;
+pub mod pace;
 pub mod pattern;
 pub mod pjdfstest;
 pub mod polling;

@@ -5,6 +5,7 @@
 use crate::at::At as _;
 use crate::case::say;
 use crate::eventually::{eventually, eventually_ok};
+use crate::pace::Pace;
 use anyhow::{Context as _, bail, ensure};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long one record may take, a pause included.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(30);
@@ -27,6 +28,7 @@ const LOOKS_EACH: u64 = 4;
 #[derive(Default)]
 struct Common {
     stop: AtomicBool,
+    pace: Pace,
     /// How often a disk was full.
     refused: AtomicU64,
 }
@@ -73,6 +75,7 @@ fn work(root: &Path, who: usize, common: &Common, count: &AtomicU64) -> anyhow::
         if common.stop.load(Ordering::Relaxed) {
             break;
         }
+        let begun = Instant::now();
         let (text, [new, kept, link]) = (record(who, number), paths(root, who, number));
         with_room(common, || log.write_all(text.as_bytes())).at(&shared)?;
         with_room(common, || {
@@ -89,6 +92,7 @@ fn work(root: &Path, who: usize, common: &Common, count: &AtomicU64) -> anyhow::
         if number % LOOKS_EACH == 0 {
             check(root, who, number / 2)?;
         }
+        common.pace.rest(begun.elapsed());
     }
     Ok(())
 }
@@ -127,10 +131,16 @@ impl Recorders {
         self.counts.iter().map(|count| count.load(Ordering::Relaxed)).collect()
     }
 
+    /// Runs them at full speed for a moment: see [`Pace`].
+    pub fn hurry(&self) {
+        self.common.pace.hurry();
+    }
+
     /// Waits until each has written so many records more.
     pub fn go_on(&self, more: u64) -> anyhow::Result<()> {
         let before = self.counted();
         eventually_ok("all recorders go on", GOES_ON_WITHIN, || {
+            self.hurry();
             ensure!(!self.threads.iter().any(|thread| thread.is_finished()), "one has ended");
             let now = self.counted();
             ensure!(now.iter().zip(&before).all(|(now, before)| *now >= before + more), "{now:?}, {before:?} before");

@@ -4,6 +4,7 @@
 use crate::at::At as _;
 use crate::case::say;
 use crate::eventually::eventually_ok;
+use crate::pace::Pace;
 use anyhow::{anyhow, ensure};
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -11,20 +12,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long one file may take, a pause included.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(20);
 
 /// Makes, fills, flushes, renames and looks at files until it is told to stop. No step may fail; what is counted is on the
 /// disks.
-fn work(root: &Path, who: usize, stop: &AtomicBool, done: &AtomicU64) -> anyhow::Result<()> {
+fn work(root: &Path, who: usize, stop: &AtomicBool, done: &AtomicU64, pace: &Pace) -> anyhow::Result<()> {
     let dir = root.join(format!("worker-{who}"));
     fs::create_dir(&dir).at(&dir)?;
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {
             break;
         }
+        let begun = Instant::now();
         let (made, kept) = (dir.join(format!("made-{number}")), dir.join(format!("kept-{number}")));
         let text = format!("{who} {number}\n");
         let mut file = File::create_new(&made).at(&made)?;
@@ -36,6 +38,7 @@ fn work(root: &Path, who: usize, stop: &AtomicBool, done: &AtomicU64) -> anyhow:
         let read = fs::read_to_string(&kept).at(&kept)?;
         ensure!(read == text, "{}: {read:?}", kept.display());
         done.fetch_add(1, Ordering::Relaxed);
+        pace.rest(begun.elapsed());
     }
     Ok(())
 }
@@ -43,20 +46,31 @@ fn work(root: &Path, who: usize, stop: &AtomicBool, done: &AtomicU64) -> anyhow:
 /// Programs at work on one mount.
 pub struct Workers {
     stop: Arc<AtomicBool>,
+    pace: Arc<Pace>,
     counts: Vec<Arc<AtomicU64>>,
     threads: Vec<thread::JoinHandle<anyhow::Result<()>>>,
 }
 
 impl Workers {
-    /// Starts so many, each in a directory of its own that it makes.
+    /// Starts so many, each in a directory of its own that it makes. They slow down outside `go_on`: see [`Pace`].
     pub fn start(root: &Path, count: usize) -> Workers {
+        Workers::start_at(root, count, Arc::default())
+    }
+
+    /// The same, always at full speed.
+    pub fn start_unpaced(root: &Path, count: usize) -> Workers {
+        Workers::start_at(root, count, Arc::new(Pace::unlimited()))
+    }
+
+    fn start_at(root: &Path, count: usize, pace: Arc<Pace>) -> Workers {
         let (stop, counts): (_, Vec<Arc<AtomicU64>>) = (Arc::default(), (0..count).map(|_| Arc::default()).collect());
         let start = |who: usize| {
             let (stop, done, root) = (Arc::clone(&stop), counts[who].clone(), root.to_owned());
-            thread::spawn(move || work(&root, who, &stop, &done))
+            let pace = Arc::clone(&pace);
+            thread::spawn(move || work(&root, who, &stop, &done, &pace))
         };
         let threads = (0..count).map(start).collect();
-        Workers { stop, counts, threads }
+        Workers { stop, pace, counts, threads }
     }
 
     /// Waits until each has done so many more.
@@ -67,6 +81,7 @@ impl Workers {
 
     fn wait_for(&self, before: &[u64], more: u64) -> anyhow::Result<()> {
         eventually_ok("all workers go on", GOES_ON_WITHIN, || {
+            self.pace.hurry();
             if self.threads.iter().any(|worker| worker.is_finished()) {
                 return Ok(Err(anyhow!("a worker has ended")));
             }

@@ -119,6 +119,7 @@ impl Site {
             fallocate(&file, FallocateFlags::empty(), 0, free - free / 200).at(&path)
         })?;
         eventually_ok("programs get ENOSPC", SEEN_WITHIN, || {
+            self.recorders.hurry();
             ensure!(self.recorders.refused() > before, "{:#}", self.safe.status(node % NODES + 1)?);
             Ok(())
         })?;
@@ -156,6 +157,7 @@ fn play(case: &Case, replica: usize, rounds: usize) -> anyhow::Result<()> {
         site.recorders.go_on(10)?;
         site.safe.wait_whole(node % NODES + 1)?;
         // Under load too.
+        site.recorders.hurry();
         site.safe.heal(node, "check", 0)?;
         say(&format!("{}: round {round}: node {node} {fault:?}: {took:.1?}", case.name()));
         anyhow::Ok(())

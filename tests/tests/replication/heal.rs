@@ -174,7 +174,7 @@ fn nothing_that_is_in_flight_is_taken_for_a_difference() {
         let site = Site::start(case, 3, 2)?;
         let mount = site.mount(1)?;
         make_tree(mount.path())?;
-        let workers = Workers::start(mount.path(), 3);
+        let workers = Workers::start_unpaced(mount.path(), 3);
         let rounds = if is_soak() { 200 } else { 2 };
         let run = (0..rounds).try_for_each(|round| {
             workers.go_on(20)?;
@@ -295,7 +295,7 @@ fn a_catch_up_moves_what_has_changed_and_little_more() {
         ensure!((4096..2 << 20).contains(&bytes), "{bytes} bytes for a block of 4096");
 
         (0..files).try_for_each(|number| write(number, 1))?;
-        let workers = Workers::start(mount.path(), 2);
+        let workers = Workers::start_unpaced(mount.path(), 2);
         let caught_up = site.catch_up(3, || {
             let (left, away) = (Instant::now(), Duration::from_secs(if is_soak() { 60 } else { 0 }));
             (0..files).try_for_each(|number| write(number, 2))?;

@@ -14,6 +14,7 @@ use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
+use brickfs_tests::pace::Pace;
 use brickfs_tests::quota;
 use brickfs_tests::run::{Ran, run};
 use brickfs_tests::tree::{Detail, Tree};
@@ -22,7 +23,7 @@ use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Steps that each writer completes while a node is down, and again after it has caught up.
 const STEPS: u64 = 30;
@@ -125,21 +126,25 @@ fn check_caches(nodes: &Nodes, mounts: &[Mount; 2], name: &str) -> anyhow::Resul
 struct Load {
     steps: [AtomicU64; 2],
     is_over: AtomicBool,
+    pace: Pace,
 }
 
 impl Load {
     fn write(&self, number: usize, writer: &mut Writer) -> anyhow::Result<()> {
         while !self.is_over.load(Ordering::Relaxed) {
+            let begun = Instant::now();
             writer.step().inspect_err(|_| self.is_over.store(true, Ordering::Relaxed))?;
             self.steps[number].fetch_add(1, Ordering::Relaxed);
+            self.pace.rest(begun.elapsed());
         }
         Ok(())
     }
 
     fn wait_for_progress(&self) -> anyhow::Result<()> {
-        for steps in &self.steps {
-            let goal = steps.load(Ordering::Relaxed) + STEPS;
+        let goals = self.steps.each_ref().map(|steps| steps.load(Ordering::Relaxed) + STEPS);
+        for (steps, goal) in self.steps.iter().zip(goals) {
             eventually("the writer makes progress", PATIENCE, || {
+                self.pace.hurry();
                 steps.load(Ordering::Relaxed) >= goal || self.is_over.load(Ordering::Relaxed)
             })?;
         }
