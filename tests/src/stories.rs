@@ -361,6 +361,9 @@ fn check_unsynced(found: &Found, expected: &[u8]) -> anyhow::Result<()> {
 }
 
 fn check_prefix(found: &[u8], expected: &[u8]) -> anyhow::Result<()> {
+    if expected.starts_with(found) {
+        return Ok(());
+    }
     ensure!(found.len() <= expected.len(), "{} bytes of {}", found.len(), expected.len());
     let wrong = found.iter().zip(expected).position(|(found, expected)| found != expected && *found != 0);
     ensure!(wrong.is_none(), "byte {wrong:?} was never written");

@@ -129,8 +129,8 @@ impl Writer {
         let offset = self.rng.random_range(0..end);
         file.write_all_at(&bytes, offset as u64).at(path)?;
         let content = self.content(id)?;
-        let len = content.len().max(offset + bytes.len());
-        content.resize(len, 0);
+        let growth = (offset + bytes.len()).saturating_sub(content.len());
+        content.append(&mut vec![0; growth]);
         content[offset..offset + bytes.len()].copy_from_slice(&bytes);
         Ok(())
     }
@@ -349,5 +349,8 @@ impl Writer {
 }
 
 fn first_difference(a: &[u8], b: &[u8]) -> Option<usize> {
+    if a == b {
+        return None;
+    }
     a.iter().zip(b).position(|(a, b)| a != b)
 }
