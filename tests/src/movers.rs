@@ -136,7 +136,7 @@ pub fn rounds(case: &Case, machine: &mut impl Powered, rounds: Rounds) -> anyhow
     for (round, parts) in rounds.each() {
         let mount = machine.mount()?;
         let mut movers = prepare(case, round, mount.path())?;
-        let wanted = case.rng(round * 100 + 99).random_range(100..if crate::needs::is_soak() { 3000 } else { 1500 });
+        let wanted = case.rng(round * 100 + 99).random_range(100..if crate::needs::is_soak() { 3000 } else { 500 });
         work_until_power_loss(&mut movers, wanted, machine, mount, &parts)?;
         machine.come_back(&parts)?;
         let mount = machine.mount()?;

@@ -97,9 +97,20 @@ pub fn lose_power_on_each<M: Powered>(
     count: u64,
     rounds: fn(&Case, &mut M, Rounds) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    lose_power_with_counts(case, kinds, &vec![count; kinds.len()], rounds)
+}
+
+/// The same with a number of rounds for each machine.
+pub fn lose_power_with_counts<M: Powered>(
+    case: &Case,
+    kinds: &[MachineKind<M>],
+    counts: &[u64],
+    rounds: fn(&Case, &mut M, Rounds) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    anyhow::ensure!(counts.len() == kinds.len(), "each machine needs a number of rounds");
     crate::lease::shorten();
     let (mut machines, mut first) = (Vec::new(), 0);
-    for (what, make, choose) in kinds {
+    for ((what, make, choose), &count) in kinds.iter().zip(counts) {
         let mut machine = make(case)?;
         say(&format!("{}: {what}", case.name()));
         rounds(case, &mut machine, Rounds { numbers: first..first + count, choose: *choose }).context(*what)?;

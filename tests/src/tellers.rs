@@ -50,7 +50,7 @@ pub fn rounds(case: &Case, machine: &mut impl Powered, rounds: Rounds) -> anyhow
             tellers.push(Teller { root, rng: case.rng(round * 100 + teller as u64), stories: Vec::new() });
         }
         let wanted =
-            case.rng(round * 100 + 99).random_range(if crate::needs::is_soak() { 300..1500 } else { 200..500 });
+            case.rng(round * 100 + 99).random_range(if crate::needs::is_soak() { 300..1500 } else { 150..300 });
         work_until_power_loss(&mut tellers, wanted, machine, mount, &parts)?;
         machine.come_back(&parts)?;
         let mount = machine.mount()?;

@@ -4,6 +4,7 @@
 use crate::at::At as _;
 use crate::case::say;
 use crate::eventually::eventually_ok;
+use crate::needs::is_soak;
 use crate::pace::Pace;
 use anyhow::{anyhow, ensure};
 use std::fs::{self, File};
@@ -16,6 +17,11 @@ use std::time::{Duration, Instant};
 
 /// How long one file may take, a pause included.
 const GOES_ON_WITHIN: Duration = Duration::from_secs(20);
+
+/// How many files each worker makes between two events of a test.
+pub fn stage_files() -> u64 {
+    if is_soak() { 20 } else { 8 }
+}
 
 /// Makes, fills, flushes, renames and looks at files until it is told to stop. No step may fail; what is counted is on the
 /// disks.

@@ -51,7 +51,7 @@ fn applications_notice_nothing_when_brickd_is_killed_under_load() {
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
         let second = cluster.second_mount("second", &[])?;
-        let steps = scaled(2000, 100_000);
+        let steps = scaled(700, 100_000);
         let roots = [cluster.mount().to_owned(), second.path().to_owned()];
         let mut writers = Vec::new();
         for number in 0..WRITERS {
@@ -151,7 +151,7 @@ fn check_records(log: &[u8], records: u64) -> anyhow::Result<()> {
 fn a_change_whose_reply_was_lost_runs_once() {
     case(MOUNT, |case| {
         let mut cluster = Cluster::in_memory(case)?;
-        let rounds = scaled(400, 25_000);
+        let rounds = scaled(130, 25_000);
         let root = cluster.mount().to_owned();
         let work = (0..WRITERS).map(|number| {
             let root = root.join(format!("w{number}"));

@@ -9,14 +9,14 @@ use brickfs_tests::cluster::VOLUME;
 use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::machine::{Machine, all_disks, the_disk};
 use brickfs_tests::needs::{LOOP_MOUNT, is_soak};
-use brickfs_tests::power::{MachineKind, Powered as _, lose_power_on_each};
+use brickfs_tests::power::{MachineKind, Powered as _, lose_power_with_counts};
 use brickfs_tests::tellers;
 use std::fs;
 use std::path::Path;
 
-/// Rounds on each machine.
-fn count() -> u64 {
-    if is_soak() { 30 } else { 3 }
+/// Rounds on each machine. The last one needs three, one for each choice of disks.
+fn counts() -> [u64; 5] {
+    if is_soak() { [30; 5] } else { [1, 2, 1, 1, 3] }
 }
 
 #[test]
@@ -37,7 +37,7 @@ fn disks_lose_power() {
             },
         ),
     ];
-    case(LOOP_MOUNT, |case| lose_power_on_each(case, &kinds, count(), tellers::rounds));
+    case(LOOP_MOUNT, |case| lose_power_with_counts(case, &kinds, &counts(), tellers::rounds));
 }
 
 #[test]

@@ -10,7 +10,7 @@ use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::nodes::{Nodes, brick_on, name_of};
 use brickfs_tests::run::{run, shell};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
-use brickfs_tests::workers::{Workers, all_is_there};
+use brickfs_tests::workers::{Workers, all_is_there, stage_files};
 use rand::Rng as _;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -110,7 +110,7 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
         make_tree(mount.path())?;
         let workers = Workers::start(mount.path(), 3);
         let done = (|| {
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             replace(&site.nodes, &[&old, &new, "--force", "--no-wait"])?.ok()?;
             let status = site.status(1)?;
             let in_sync = status["sets"][0]["in_sync"].as_array().map(Vec::len);
@@ -118,13 +118,13 @@ fn a_brick_is_replaced_under_load_and_a_node_dies_meanwhile() {
             // Before it has joined, at that moment, or after it.
             workers.go_on(case.rng(0).random_range(0..DIES_WITHIN_FILES))?;
             site.nodes.kill(3)?;
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             site.nodes.start(3)?;
             // The same order again waits until it is done, unless it is done already.
             let again = replace(&site.nodes, &[&old, &new, "--force"])?;
             let is_waited_for = again.code == Some(0) && again.stdout.contains("has replaced");
             ensure!(is_waited_for || again.refused(1)?.contains("is a brick of the volume already"));
-            workers.go_on(20)
+            workers.go_on(stage_files())
         })();
         let counts = workers.end(done)?;
         site.wait_whole(1)?;

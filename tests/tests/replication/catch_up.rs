@@ -18,8 +18,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const DIRS: usize = 1_500;
-
 /// All are equal, and no member was thrown out on the way for an effect that it could not apply.
 fn has_gone_smoothly(copies: &Copies) -> anyhow::Result<()> {
     for node in copies.nodes.numbers() {
@@ -56,7 +54,9 @@ fn directories_are_removed_and_made_again() {
     case(MOUNT, |case| {
         let mut copies = Copies::start(case, 1, 2)?;
         let mount = copies.mount_with(3, "mount", &[])?;
-        let dirs: Vec<_> = (0..DIRS).map(|number| mount.path().join(number.to_string())).collect();
+        // Enough for the last loop to overlap the catch-up.
+        let count = if is_soak() { 1_500 } else { 600 };
+        let dirs: Vec<_> = (0..count).map(|number| mount.path().join(number.to_string())).collect();
         for dir in &dirs {
             fs::create_dir_all(dir.join("emptied/file"))?;
             fs::create_dir(dir.join("removed"))?;
@@ -127,12 +127,15 @@ fn run_under_kills(case: &Case, programs: usize, run: fn(&Path, usize) -> anyhow
             scope.spawn(move || all.map(|round| run(root, round)).try_for_each(|result| ran.send(result)));
         }
         let let_them_run = |count| rounds.try_iter().chain(rounds.iter().take(count)).collect::<anyhow::Result<()>>();
+        // In 20 rounds `build` replaces each of its trees.
+        let stage = if is_soak() { 40 } else { 20 };
         let killed = (0..if is_soak() { 20 } else { 2 }).try_for_each(|turn| {
             let node = turn % 3 + 1;
-            for count in [40, 3 + 5 * (turn % 7)] {
+            let warm_up = if turn == 0 || is_soak() { stage } else { 5 };
+            for count in [warm_up, 3 + 5 * (turn % 7)] {
                 let_them_run(count)?;
                 copies.nodes.kill(node)?;
-                let_them_run(40)?;
+                let_them_run(stage)?;
                 copies.nodes.start(node)?;
             }
             copies.wait_whole(node)

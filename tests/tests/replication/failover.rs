@@ -13,7 +13,7 @@ use brickfs_tests::nodes::{Nodes, name_of};
 use brickfs_tests::polling;
 use brickfs_tests::scrub::Scrub;
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
-use brickfs_tests::workers::{Workers, all_is_there};
+use brickfs_tests::workers::{Workers, all_is_there, stage_files};
 use rustix::fs::{Advice, fadvise};
 use std::collections::BTreeSet;
 use std::fs::{self, File, OpenOptions};
@@ -55,7 +55,7 @@ fn rounds(case: &Case, replica: usize, deaths: usize) -> anyhow::Result<()> {
     let workers = Workers::start(mount.path(), 3);
     let mut pauses = Vec::new();
     let run = (0..deaths).try_for_each(|round| {
-        workers.go_on(20)?;
+        workers.go_on(stage_files())?;
         // The third one is mounted through: its mount goes on by the others.
         let node = [2, 3, 1][round % 3];
         let other = node % 3 + 1;
@@ -63,9 +63,9 @@ fn rounds(case: &Case, replica: usize, deaths: usize) -> anyhow::Result<()> {
         safe.nodes.kill(node)?;
         workers.go_on(1)?;
         pauses.push(killed.elapsed());
-        workers.go_on(20)?;
+        workers.go_on(stage_files())?;
         safe.nodes.start(node)?;
-        workers.go_on(20)?;
+        workers.go_on(stage_files())?;
         safe.wait_whole(other)
     });
     let counts = workers.end(run)?;
@@ -213,18 +213,18 @@ fn a_disk_that_fails_is_a_pause_whoever_leads() {
         let mount = safe.mount(3, "m")?;
         let workers = Workers::start(mount.path(), 3);
         let run = [true, false].into_iter().try_for_each(|leads| {
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             let primary = safe.primary(0, 3)?.0;
             let node = if leads { primary } else { 3 - primary };
             let failed = Instant::now();
             disks[node - 1].lose_power()?;
-            workers.go_on(20)?;
-            say(&format!("the disk of who leads: {leads}; 20 files after {:.1?}", failed.elapsed()));
+            workers.go_on(stage_files())?;
+            say(&format!("the disk of who leads: {leads}; {} files after {:.1?}", stage_files(), failed.elapsed()));
             wait_out(&safe, 3, node)?;
             safe.nodes.stop(node)?;
             disks[node - 1].mount_again()?;
             safe.nodes.start(node)?;
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             safe.wait_whole(3)
         });
         let counts = workers.end(run)?;
@@ -248,12 +248,12 @@ fn is_a_pause(case: &Case, fault: impl Fn(&LoopFs) -> anyhow::Result<()>) -> any
     let (safe, disks) = start_on_ext4(case)?;
     let mount = safe.mount(3, "m")?;
     let workers = Workers::start(mount.path(), 3);
-    let run = workers.go_on(20).and_then(|()| {
+    let run = workers.go_on(stage_files()).and_then(|()| {
         let node = safe.primary(0, 3)?.0;
         let failed = Instant::now();
         fault(&disks[node - 1])?;
-        workers.go_on(20)?;
-        say(&format!("20 files after {:.1?}", failed.elapsed()));
+        workers.go_on(stage_files())?;
+        say(&format!("{} files after {:.1?}", stage_files(), failed.elapsed()));
         wait_out(&safe, 3, node)
     });
     let counts = workers.end(run)?;
@@ -460,9 +460,9 @@ fn what_was_flushed_outlives_a_loss_of_power_of_any_members() {
         let mount = safe.mount(3, "m")?;
         let workers = Workers::start(mount.path(), 3);
         let run = [1, 2].into_iter().try_for_each(|node| {
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             lose_power(&mut safe, &disks, &[node])?;
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             safe.wait_whole(3)
         });
         let counts = workers.end(run)?;

@@ -38,6 +38,11 @@ const SEEN_WITHIN: Duration = Duration::from_secs(30);
 const DISK_MIB: u64 = 320;
 const SOAK_DISK_MIB: u64 = 1_536;
 
+/// How many records each program writes before, during and after a fault.
+fn stage_records() -> u64 {
+    if is_soak() { 10 } else { 5 }
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Fault {
     Killed,
@@ -98,7 +103,7 @@ impl Site {
         })?;
         let pause = struck.elapsed();
         self.wait_away(node)?;
-        self.recorders.go_on(10)?;
+        self.recorders.go_on(stage_records())?;
         match fault {
             Fault::Killed => self.safe.nodes.start(node)?,
             Fault::StandsStill => self.safe.nodes.resume(node)?,
@@ -152,9 +157,9 @@ fn play(case: &Case, replica: usize, rounds: usize) -> anyhow::Result<()> {
         let fault = [Fault::Killed, Fault::CutOff, Fault::StandsStill, Fault::Full][round % 4];
         // Each node meets each fault.
         let node = (round + round / 4) % NODES + 1;
-        site.recorders.go_on(10)?;
+        site.recorders.go_on(stage_records())?;
         let took = site.strike(fault, node)?;
-        site.recorders.go_on(10)?;
+        site.recorders.go_on(stage_records())?;
         site.safe.wait_whole(node % NODES + 1)?;
         // Under load too.
         site.recorders.hurry();

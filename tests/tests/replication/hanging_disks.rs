@@ -8,7 +8,7 @@ use brickfs_tests::copies::Copies;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::HANGING_DISK;
 use brickfs_tests::nodes::Nodes;
-use brickfs_tests::workers::{Workers, all_is_there};
+use brickfs_tests::workers::{Workers, all_is_there, stage_files};
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::time::Instant;
@@ -25,11 +25,11 @@ fn hang_in_turn(case: &Case, nodes: usize) -> anyhow::Result<()> {
     let mount = safe.mount(nodes, "m")?;
     let workers = Workers::start(mount.path(), 3);
     let run = (0..2).try_for_each(|_| {
-        workers.go_on(20)?;
+        workers.go_on(stage_files())?;
         let (node, leader) = (safe.primary(0, nodes)?.0, safe.nodes.leader()?);
         let (frozen, since) = (disks[node - 1].freeze()?, Instant::now());
         let went_on = workers.go_on(1).map(|()| since.elapsed());
-        let went_on = went_on.and_then(|pause| workers.go_on(20).map(|()| pause));
+        let went_on = went_on.and_then(|pause| workers.go_on(stage_files()).map(|()| pause));
         drop(frozen);
         let pause = went_on?;
         say(&format!("{}: node {node} hangs, node {leader} led the cluster: {pause:.1?}", case.name()));

@@ -11,7 +11,7 @@ use brickfs_tests::nodes::{Nodes, VOLUME, brick_on, name_of};
 use brickfs_tests::run::shell;
 use brickfs_tests::scrub::Scrub;
 use brickfs_tests::tree::{Detail, Tree, make_tree};
-use brickfs_tests::workers::{Workers, all_is_there};
+use brickfs_tests::workers::{Workers, all_is_there, stage_files};
 use serde_json::Value;
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
@@ -177,7 +177,7 @@ fn nothing_that_is_in_flight_is_taken_for_a_difference() {
         let workers = Workers::start_unpaced(mount.path(), 3);
         let rounds = if is_soak() { 200 } else { 2 };
         let run = (0..rounds).try_for_each(|round| {
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             let begun = Instant::now();
             let report = site.heal(round % 3 + 1, "check", 0)?;
             ensure!(report["equal"] == true, "{report:#}");
@@ -192,7 +192,7 @@ fn nothing_that_is_in_flight_is_taken_for_a_difference() {
             fs::set_permissions(path.path(), Permissions::from_mode(0o640)).at(backup)?;
             let healed = site.heal(2, "full", 0)?;
             ensure!(differences(&healed).len() == 1, "{healed:#}");
-            workers.go_on(20)
+            workers.go_on(stage_files())
         });
         let counts = workers.end(edited)?;
         all_is_there(mount.path(), &counts)?;
@@ -274,7 +274,7 @@ fn a_catch_up_moves_what_has_changed_and_little_more() {
     case(NEEDS, |case| {
         let mut site = Site::start(case, 3, 2)?;
         let mount = site.mount(1)?;
-        let (files, image_mib) = if is_soak() { (10_000, 1024) } else { (300, 64) };
+        let (files, image_mib) = if is_soak() { (10_000, 1024) } else { (300, 16) };
         let (dir, path) = (mount.path().join("many"), mount.path().join("image"));
         fs::create_dir(&dir).at(&dir)?;
         let image = fs::File::create(&path).at(&path)?;

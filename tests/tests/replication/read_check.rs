@@ -11,7 +11,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::site::errno;
 use brickfs_tests::tree::xattrs_of;
-use brickfs_tests::workers::{Workers, all_is_there};
+use brickfs_tests::workers::{Workers, all_is_there, stage_files};
 use std::fs::{self, File, FileTimes};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -221,11 +221,11 @@ fn reads_beside_writes_are_good_and_go_on_when_a_member_dies() {
         drop(file);
         let workers = Workers::start(mount.path(), 3);
         let done = (|| {
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             copies.nodes.kill(2)?;
-            workers.go_on(20)?;
+            workers.go_on(stage_files())?;
             copies.nodes.start(2)?;
-            workers.go_on(20)
+            workers.go_on(stage_files())
         })();
         let counts = workers.end(done)?;
         all_is_there(mount.path(), &counts)?;

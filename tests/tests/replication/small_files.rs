@@ -61,7 +61,8 @@ fn they_are_made_read_and_removed_while_nodes_are_killed() {
             });
             let wait_for_more = || {
                 lives.try_iter().for_each(drop);
-                ensure!(lives.iter().take(50).count() == 50, "the program has ended");
+                let count = if is_soak() { 50 } else { 20 };
+                ensure!(lives.iter().take(count).count() == count, "the program has ended");
                 Ok(())
             };
             let killed = [3, 1, 2].into_iter().cycle().take(if is_soak() { 30 } else { 2 }).try_for_each(|node| {

@@ -57,7 +57,7 @@ fn pjdfstest(case: &Case, shape: (usize, usize, bool)) -> anyhow::Result<()> {
 }
 
 fn fsx(case: &Case, shape: (usize, usize, bool)) -> anyhow::Result<()> {
-    let (file_mib, seeds, operations) = if is_soak() { (16, 3, 100_000) } else { (2, 1, 3000) };
+    let (file_mib, seeds, operations) = if is_soak() { (16, 3, 100_000) } else { (2, 1, 1500) };
     run(case, shape, |dir, mount| {
         Load { file_mib, seeds, operations }.run(case, dir, mount)?;
         // Deleting the files has to free every part.

@@ -76,6 +76,7 @@ fn sync(path: &Path) -> std::io::Result<()> {
 
 #[test]
 fn an_interrupted_widening_truncation_and_unlink_are_each_completed() {
+    brickfs_tests::lease::shorten();
     case(&needs(), |case| {
         let mut powered = Powered::start(case, Kind::Ext4, (3, 1))?;
         let (mount, data) = (powered.volume.mount("m")?, pattern(1, 12 * BLOCK));
