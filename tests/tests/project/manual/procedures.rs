@@ -23,9 +23,11 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 const COMMANDS_TO_MOUNT_MAX: usize = 7;
 /// The operations sections are dealt out to this many tests, so that they run in parallel.
 const PARTS: usize = 3;
-/// The sections of each list run on one cluster, in this order. They leave its nodes and bricks in place.
-const SHARED_CLUSTERS: [&[&str]; 2] = [
-    &["Restart a node", "Stop and start the whole cluster", "Upgrade"],
+/// The sections of each list run on one cluster, in this order. Each leaves in place the nodes and bricks that
+/// the later ones name.
+const SHARED_CLUSTERS: [&[&str]; 5] = [
+    &["Restart a node", "Stop and start the whole cluster", "Upgrade", "Restore the configuration"],
+    &["Replace a failed disk", "Replace a node"],
     &[
         "Verify and heal the replicas",
         "Regain a majority",
@@ -33,7 +35,10 @@ const SHARED_CLUSTERS: [&[&str]; 2] = [
         "Manage capacity",
         "Remove a client",
         "Delete a volume",
+        "Recover a set that has lost its replicas",
     ],
+    &["Replace two failed disks of one set", "Recover from a lost state directory"],
+    &["Grow and shrink a volume", "Add a witness"],
 ];
 
 /// Whether a command only reports state. The pages tell operators to repeat those until they show the expected output.
