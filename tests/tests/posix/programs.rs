@@ -17,6 +17,7 @@ use rand::rngs::StdRng;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const SQLITE: &[Need] = &[Need::Root, Need::Fuse, Need::Program("sqlite3")];
@@ -157,7 +158,9 @@ fn postgresql_loses_nothing_when_brickd_is_killed_under_pgbench() {
         let mut cluster = Cluster::in_memory(case)?;
         let mut postgres = Postgres::init(&cluster.mount().join("data"), &case.in_memory()?.join("pg"))?;
         postgres.start()?;
-        postgres.run("pgbench", &["-i", "-q", "-s", "2", "postgres"])?.ok()?;
+        // At scale 1 the accounts take 13 MB, which exceeds the shared buffers.
+        let scale = if is_soak() { "2" } else { "1" };
+        postgres.run("pgbench", &["-i", "-q", "-s", scale, "postgres"])?.ok()?;
         let rounds = scaled(2);
         for round in 1..=rounds {
             pgbench_under_kills(&mut cluster, &postgres, case)?;
@@ -175,17 +178,23 @@ fn postgresql_loses_nothing_when_brickd_is_killed_under_pgbench() {
     });
 }
 
-/// Runs pgbench for some seconds, in which `brickd` is killed twice.
+/// Runs pgbench again and again, until `brickd` has been killed twice.
 fn pgbench_under_kills(cluster: &mut Cluster, postgres: &Postgres, case: &Case) -> anyhow::Result<()> {
-    let seconds = if is_soak() { "60" } else { "6" };
+    let seconds = if is_soak() { "60" } else { "2" };
     let transactions =
         || -> anyhow::Result<u64> { Ok(postgres.value("SELECT count(*) FROM pgbench_history")?.parse()?) };
-    let bench = |_: &Progress| -> anyhow::Result<String> {
-        let args = ["-n", "-c", "4", "-j", "2", "-T", seconds, "postgres"];
-        postgres.run("pgbench", &args)?.ok()
+    let is_over = AtomicBool::new(false);
+    let bench = || -> anyhow::Result<String> {
+        loop {
+            let said = postgres.run("pgbench", &["-n", "-c", "4", "-j", "2", "-T", seconds, "postgres"])?.ok()?;
+            ensure!(said.contains("number of failed transactions: 0 "), "pgbench says: {said}");
+            if is_over.load(Ordering::Relaxed) {
+                return Ok(said);
+            }
+        }
     };
     let (said, killed) = std::thread::scope(|scope| {
-        let bench = scope.spawn(|| bench(&Progress::default()));
+        let bench = scope.spawn(bench);
         let mut kills = || -> anyhow::Result<()> {
             for _ in 0..2 {
                 // It is under way, and again after each kill.
@@ -201,11 +210,11 @@ fn pgbench_under_kills(cluster: &mut Cluster, postgres: &Postgres, case: &Case) 
             Ok(())
         };
         let killed = kills();
+        is_over.store(true, Ordering::Relaxed);
         (bench.join(), killed)
     });
     let said = said.map_err(|_| anyhow::anyhow!("the thread of pgbench panicked"))??;
     killed?;
-    ensure!(said.contains("number of failed transactions: 0 "), "pgbench says: {said}");
     let line = |start: &str| said.lines().find(|line| line.starts_with(start)).unwrap_or_default().to_owned();
     say(&format!("{}: {}, {}", case.name(), line("number of transactions actually"), line("tps")));
     Ok(())
