@@ -249,6 +249,9 @@ fn a_leader_and_a_follower_that_do_not_see_each_other_are_shown_and_disturb_nobo
                 command(number)?;
                 terms[number - 1].insert(cut.term(number)?);
             }
+            if !is_soak() {
+                std::thread::sleep(Duration::from_millis(250));
+            }
         }
         let slowest = *slowest.lock().expect("nobody panics with it");
         say(&format!(

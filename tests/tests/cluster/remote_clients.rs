@@ -258,6 +258,9 @@ fn a_clients_certificate_renews_itself_under_a_mount() {
                 ensure!(fs::read_to_string(&path).at(&path)? == format!("{round}"));
             }
             round += 1;
+            if !is_soak() {
+                std::thread::sleep(Duration::from_millis(100));
+            }
         }
         ensure!(fs::read_to_string(&file).at(&file)? != first, "the installed bundle is the first one");
         ensure!(fs::metadata(&file).at(&file)?.permissions().mode() & 0o7777 == 0o600);

@@ -8,6 +8,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::impostor::{Shown, Signer, call_all, is_given_line};
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::Nodes;
+use brickfs_tests::run::shell;
 use brickfs_tests::wire::Answer;
 use prost::Message as _;
 use serde_json::Value;
@@ -234,19 +235,8 @@ fn the_authoritys_key_is_on_voters_alone_and_in_no_other_file() {
         }
         let backup = dir.join("backup");
         nodes.brickctl(1, &["cluster", "backup", &backup.display().to_string()])?.ok()?;
-        let mut waiting = vec![dir.clone()];
-        while let Some(directory) = waiting.pop() {
-            for entry in fs::read_dir(&directory).at(&directory)? {
-                let path = entry?.path();
-                if path.is_dir() {
-                    waiting.push(path);
-                } else if path.file_name().is_some_and(|name| name != "ca.key") && path.is_file() {
-                    let bytes = fs::read(&path).at(&path)?;
-                    let has_it = bytes.windows(body.len()).any(|window| window == body.as_bytes());
-                    ensure!(!has_it, "{} has the authority's key in it", path.display());
-                }
-            }
-        }
+        let found = shell(r#"LC_ALL=C grep -rlF --exclude=ca.key -e "$1" "$2""#, &[&body, &dir])?;
+        ensure!(found.code == Some(1), "other files have the authority's key in them: {found:?}");
         Ok(())
     });
 }

@@ -153,6 +153,9 @@ fn load(dir: &Path, shared: &Path, is_over: &AtomicBool) -> anyhow::Result<u64> 
             fs::write(&path, vec![1; 10_000]).at(&path)?;
             fs::remove_file(&path).at(&path)?;
         }
+        if !is_soak() {
+            std::thread::sleep(Duration::from_millis(20));
+        }
     }
     Ok(0)
 }

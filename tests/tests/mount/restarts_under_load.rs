@@ -24,6 +24,8 @@ const PATIENCE: Duration = Duration::from_secs(60);
 struct Program {
     synced: Mutex<Vec<u64>>,
     is_over: AtomicBool,
+    /// Set while the test waits for a recovery. Each kill meets the program at full speed.
+    is_paced: AtomicBool,
 }
 
 impl Program {
@@ -33,6 +35,9 @@ impl Program {
             let Ok(mut opened) = open() else { continue };
             while let Some(number) = numbers.next().filter(|number| store(&mut opened, *number).is_ok()) {
                 self.synced().push(number);
+                if self.is_paced.load(SeqCst) {
+                    std::thread::sleep(Duration::from_millis(20));
+                }
             }
         }
     }
@@ -76,8 +81,10 @@ fn kill_repeatedly(copies: &mut Copies, (mount, own): (&Mount, usize), programs:
         let before = programs.map(Program::count);
         eventually("both programs advance", PATIENCE, || (0..2).all(|it| programs[it].count() > before[it] + 10))
     };
-    must_advance()?;
+    let pace = |is_paced| programs.iter().for_each(|program| program.is_paced.store(is_paced, SeqCst));
     for kill in 1..=if is_soak() { 20 } else { 2 } {
+        pace(false);
+        must_advance()?;
         let failed = (kill % 4 == 2).then(|| copies.primary(0, own).map(|primary| primary.0)).transpose()?;
         let started = Instant::now();
         if let Some(node) = failed {
@@ -90,6 +97,7 @@ fn kill_repeatedly(copies: &mut Copies, (mount, own): (&Mount, usize), programs:
             restart(mount)?;
             say(&format!("kill {kill}: the mount answers after {:?}", started.elapsed()));
         }
+        pace(!is_soak());
         must_advance().with_context(|| format!("after kill {kill}: {}", mount.log()))?;
         say(&format!("kill {kill}, failed node {failed:?}: the programs go on after {:?}", started.elapsed()));
         if let Some(node) = failed {
