@@ -80,7 +80,7 @@ fn all_nodes_are_killed_at_once_and_come_back_as_acknowledged() {
     case(NODES, |case| {
         let mut nodes = Nodes::cluster(&case.in_memory()?, 3)?;
         let stream = CommandStream::start(&nodes, CLIENTS, &[1, 2, 3])?;
-        for _ in 0..scaled(3, 20) {
+        for _ in 0..scaled(2, 20) {
             stream.wait_for_more(100)?;
             // Standing still at one moment, so that none of them acts on the death of another.
             nodes.numbers().try_for_each(|number| nodes.pause(number))?;
@@ -100,7 +100,7 @@ fn a_store_that_is_killed_in_mid_write_always_opens_again() {
     case(NODES, |case| {
         let mut nodes = Nodes::cluster(&case.in_memory()?, 3)?;
         let (stream, mut rng) = (CommandStream::start(&nodes, CLIENTS, &[1, 2, 3])?, case.rng(1));
-        let kills = scaled(12, 200);
+        let kills = scaled(6, 200);
         for _ in 0..kills {
             stream.wait_for_more(rng.random_range(1..40))?;
             let number = rng.random_range(1..=3);

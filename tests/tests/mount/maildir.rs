@@ -20,7 +20,7 @@ fn dovecot_saves_flags_and_fetches_mails_from_two_mounts() {
         let mounts = [counted.mount("first", "rw")?, counted.mount("second", "rw")?];
         let mut script = Command::new("unshare");
         script.args(["--mount", "--pid", "--kill-child"]).arg(project_dir().join("tests/tests/mount/maildir.sh"));
-        script.arg(if is_soak() { "200" } else { "30" }).args(mounts.iter().map(|mount| mount.path()));
+        script.arg(if is_soak() { "200" } else { "12" }).args(mounts.iter().map(|mount| mount.path()));
         run(&mut script)?.ok().map(drop)
     });
 }

@@ -8,7 +8,7 @@ use brickfs_tests::eventually::eventually;
 use brickfs_tests::fsx::Load;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mount::Mount;
-use brickfs_tests::needs::{BTRFS, LOOP_MOUNT, MOUNT, Need};
+use brickfs_tests::needs::{BTRFS, LOOP_MOUNT, MOUNT, Need, is_soak};
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::pjdfstest::{Part, Suite, TESTS_WITHOUT_REMOUNT_MIN};
 use brickfs_tests::run::shell;
@@ -26,9 +26,10 @@ const SOON: Duration = Duration::from_secs(60);
 
 /// Makes a git repository `source` with most kinds of file, and `source.tar`.
 const MAKE_SOURCE: &str = r#"set -e; cd "$1"; mkdir source; cd source
+    if [ "$SOAK" = 1 ]; then files=$(seq 12); else files="1 2 12"; export GIT_TEMPLATE_DIR=; fi
     for dir in 1 2 3 4 5 6; do
         mkdir -p d$dir/sub; ln -s ../f1 d$dir/sub/link; : >d$dir/empty
-        for file in 1 2 3 4 5 6 7 8 9 10 11 12; do head -c $((dir * file * 331)) /dev/urandom >d$dir/f$file; done
+        for file in $files; do head -c $((dir * file * 331)) /dev/urandom >d$dir/f$file; done
     done
     head -c 700000 /dev/urandom >d1/medium; yes | head -c 4300000 >d2/large; chmod 755 d3/f1
     git init -q; git add .; git -c user.name=test -c user.email=test@example.org commit -qm tree; git gc -q
@@ -208,8 +209,10 @@ fn a_late_failure_is_reported_everywhere_and_makes_the_mount_synchronous() {
 /// Unpacks so many files of 1 MB, and requires that tar itself gets this error.
 fn tar_fails_with(case: &Case, mount: Mount, count: &str, error: &str) -> anyhow::Result<()> {
     let unpack = r#"cd "$1"; mkdir tree; seq -f tree/%g $3 | xargs truncate -s 1000000; mkdir -p "$2/limited"
-        tar c tree | LC_ALL=C tar x -C "$2/limited""#;
-    let ran = shell(unpack, &[&case.in_memory()?, &mount.path(), &count])?;
+        tar c -b $4 tree | LC_ALL=C tar x -B -b $4 -C "$2/limited""#;
+    // tar writes this many blocks of 512 bytes at a time. Its default is 20.
+    let blocks = if is_soak() { "20" } else { "128" };
+    let ran = shell(unpack, &[&case.in_memory()?, &mount.path(), &count, &blocks])?;
     ensure!(ran.code == Some(2) && ran.stderr.contains(error), "{ran:?}");
     mount.unmount()
 }

@@ -18,9 +18,10 @@ use std::time::Instant;
 /// XFS makes no file system below 300 MiB.
 const DISK_MIB: u64 = 320;
 
-/// Runs the checker over these roots: a third of `usual` operations, or with SOAK ten times `usual` with each of five seeds.
+/// Runs the checker over these roots: a third of `usual` operations and at most 2,500, or with SOAK
+/// ten times `usual` with each of five seeds.
 fn check(case: &Case, roots: &[PathBuf], hand_over: HandOver, traits: Traits, usual: u64) -> anyhow::Result<()> {
-    let (seeds, operations) = if is_soak() { (5, 10 * usual) } else { (1, usual / 3) };
+    let (seeds, operations) = if is_soak() { (5, 10 * usual) } else { (1, (usual / 3).min(2500)) };
     let started = Instant::now();
     for seed in 0..seeds {
         let mut checker = Checker::new(roots, hand_over, traits, case.rng(seed))?;

@@ -262,7 +262,7 @@ fn fio_reads_what_it_wrote() {
     case(FIO, |case| {
         let mut cluster = Cluster::in_memory(case)?;
         let jobs = case.in_memory()?.join("jobs.fio");
-        let size = if is_soak() { "512m" } else { "24m" };
+        let size = if is_soak() { "512m" } else { "8m" };
         fs::write(&jobs, FIO_JOBS.replace("{size}", size)).at(&jobs)?;
         let writer = cluster.second_mount("writer", &["-o", "async_dio"])?;
         let fio = |mount: &Path, mode: &str| -> anyhow::Result<()> {

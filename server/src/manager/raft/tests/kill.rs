@@ -98,7 +98,7 @@ impl Proposer {
         while self.acknowledged() < count {
             assert!(self.child.try_wait().unwrap().is_none(), "the proposer ended by itself");
             assert!(std::time::Instant::now() < give_up, "no progress");
-            std::thread::yield_now();
+            std::thread::sleep(Duration::from_millis(1));
         }
     }
 }
@@ -146,16 +146,18 @@ fn check(dir: &Path, acknowledged: u64) {
 
 #[test]
 fn every_acknowledged_command_survives_a_kill_at_any_moment() {
-    kill_often(1, KILLS);
+    kill_often(1, KILLS, COPIES);
 }
 
 /// The same where the state is so large that sled keeps it in files of its own.
 #[test]
 fn every_acknowledged_command_survives_a_kill_where_the_state_is_large() {
-    kill_often(2000, if std::env::var_os("SOAK").is_some() { KILLS } else { 2 });
+    // Four copies span 34 commands, which include a snapshot and a purge.
+    let (kills, copies) = if std::env::var_os("SOAK").is_some() { (KILLS, COPIES) } else { (2, 4) };
+    kill_often(2000, kills, copies);
 }
 
-fn kill_often(nodes: u64, kills: u64) {
+fn kill_often(nodes: u64, kills: u64, copies_per_kill: u64) {
     let dir = tempfile::tempdir().unwrap();
     let (live, count) = (dir.path().join("live"), dir.path().join("acknowledged"));
     fs::create_dir(&live).unwrap();
@@ -163,7 +165,7 @@ fn kill_often(nodes: u64, kills: u64) {
     let mut acknowledged = 0;
     for kill in 0..kills {
         let mut proposer = Proposer::start(&live, count.clone(), nodes);
-        for copy in 0..COPIES {
+        for copy in 0..copies_per_kill {
             proposer.wait_acknowledged(acknowledged + 1 + copy * 11);
             // Another moment of a command's life each time: when it is frozen is what varies, nothing waits for anything.
             std::thread::sleep(Duration::from_micros(copy * 397 % 5000));
