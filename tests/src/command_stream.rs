@@ -5,6 +5,7 @@
 use crate::admin::{Admin, CommandId, Said};
 use crate::eventually::eventually_ok;
 use crate::nodes::Nodes;
+use crate::pace::Pace;
 use anyhow::{Context as _, bail, ensure};
 use serde_json::json;
 use std::path::PathBuf;
@@ -36,6 +37,7 @@ struct Shared {
     /// The test has failed: nobody waits for the last answers.
     is_given_up: AtomicBool,
     acknowledged: AtomicU64,
+    pace: Pace,
 }
 
 fn volume_of(client: usize) -> String {
@@ -67,6 +69,7 @@ impl CommandStream {
     pub fn wait_for_more(&self, count: u64) -> anyhow::Result<()> {
         let wanted = self.acknowledged() + count;
         eventually_ok("commands are acknowledged", PROGRESS_TIMEOUT, || {
+            self.shared.pace.hurry();
             if let Some(client) = self.clients.iter().position(JoinHandle::is_finished) {
                 bail!("client {client} has ended: its error is shown by 'finish'");
             }
@@ -149,6 +152,7 @@ fn work(client: usize, sockets: &[PathBuf], shared: &Shared) -> anyhow::Result<u
     let mut count = 0;
     while !shared.is_over.load(Ordering::Relaxed) {
         count += 1;
+        let begun = Instant::now();
         let call = json!({"volume_set": {"name": name, "key": "comment", "value": count.to_string()}});
         let by = way.change(&call, shared).with_context(|| format!("client {client}"))?;
         shared.acknowledged.fetch_add(1, Ordering::Relaxed);
@@ -158,6 +162,7 @@ fn work(client: usize, sockets: &[PathBuf], shared: &Shared) -> anyhow::Result<u
                 ensure!(value == count.to_string(), "{name} is at {value} where {count} was acknowledged");
             }
         }
+        shared.pace.rest(begun.elapsed());
     }
     Ok(count)
 }
