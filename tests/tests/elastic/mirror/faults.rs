@@ -6,7 +6,7 @@ use super::needs;
 use super::sites::{Shape, Site, Sites, VOLUME, WITHIN};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{long_case, say};
-use brickfs_tests::eventually::eventually;
+use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::is_soak;
 use brickfs_tests::run::shell;
@@ -167,7 +167,12 @@ fn survive(sites: &mut Sites, fault: Fault, good: &(String, Tree), rng: &mut Std
             last.unmount()?;
         }
     }
-    sites.mirror("run")?.ok().map(|_| expected)
+    // A brick measures its free space once a second, and a backup then tells its primary. No other error is retried.
+    eventually_ok("the target has room again", WITHIN, || match sites.mirror("run").and_then(|ran| ran.ok()) {
+        Err(error) if fault == Fault::TargetFull && format!("{error:#}").contains("No space left") => Err(error),
+        result => Ok(result),
+    })??;
+    Ok(expected)
 }
 
 /// Checks the newest copy and returns its name. It deletes all other snapshots, because recently mounted ones do not expire.
