@@ -79,7 +79,7 @@ fn no_file_is_missing_doubled_or_wrong_on_a_distribute_volume() {
 
 #[test]
 fn no_file_is_missing_doubled_or_wrong_on_a_small_distributed_striped_replicate_volume() {
-    case(MOUNT, |case| census_of(case, (2, 2), 1200, 1));
+    case(MOUNT, |case| census_of(case, (2, 2), 2000, 1));
 }
 
 #[test]
