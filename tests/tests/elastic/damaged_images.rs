@@ -168,3 +168,26 @@ fn damage_without_a_good_image_is_reported_by_snapshot_and_path() {
         history.pool.wait_healthy()
     });
 }
+
+#[test]
+fn damage_in_a_file_that_was_deleted_while_open_is_reported_only_where_it_has_a_name() {
+    case(&DISKS, |case| {
+        let history = History::make(case, Kind::Xfs, 1, 0)?;
+        let (pool, mount) = (&history.pool, history.pool.mount("mount")?);
+        let path = mount.path().join(FILE);
+        fs::write(&path, content())?;
+        let open = fs::File::open(&path)?;
+        open.sync_all()?;
+        (0..2).try_for_each(|member| flip(&pool.path(0, member).join(FILE), 0))?;
+        pool.snapshot("create", &["s0"])?.ok()?;
+        fs::remove_file(&path)?;
+        pool.snapshot("create", &["s1"])?.ok()?;
+        drop(open);
+        mount.unmount()?;
+
+        let report = pool.volume("scrub", &["start", "--watch"])?.stdout;
+        ensure!(report.contains("snapshot 's0': /dir/file"), "{report}");
+        pool.snapshot("delete", &["s0"])?.ok()?;
+        pool.wait_healthy()
+    });
+}
