@@ -417,9 +417,11 @@ fn a_brick_that_has_lost_all_its_names_gets_them_back_by_itself() {
         let reset = ["volume", "reset-set", VOLUME, "0", "--from", &site.named(1, 1), "--accept-loss"];
         eventually_ok("the set is reset", SEEN_WITHIN, || site.nodes.brickctl(3, &reset)?.ok())?;
         site.wait_whole(3)?;
-        let left: Vec<_> =
-            fs::read_dir(mount.path())?.map(|entry| Ok(entry?.file_name())).collect::<anyhow::Result<_>>()?;
-        ensure!(left == [".stays"], "{left:?}");
+        eventually_ok("the files without names go to lost+found", SEEN_WITHIN, || {
+            let left = shell(r#"LC_ALL=C ls -A "$1""#, &[&mount.path()])?.ok()?;
+            ensure!(left.lines().eq([".stays", "lost+found"]), "{left}");
+            Ok(())
+        })?;
         for order in ["stop", "start"] {
             site.nodes.brickctl(3, &["volume", order, VOLUME])?.ok()?;
         }
