@@ -20,7 +20,8 @@ use std::time::{Duration, Instant};
 const GOES_ON_WITHIN: Duration = Duration::from_secs(30);
 /// How long a disk may be full.
 const ROOM_WITHIN: Duration = Duration::from_secs(120);
-const SHARED: &str = "records";
+/// The file to which all programs append.
+pub const SHARED: &str = "records";
 /// Records between two looks at an earlier one.
 const LOOKS_EACH: u64 = 4;
 
@@ -40,8 +41,9 @@ pub struct Recorders {
     threads: Vec<thread::JoinHandle<anyhow::Result<()>>>,
 }
 
+/// 256 bytes, so that the shared file soon needs a new block, and no record spans two.
 fn record(who: usize, number: u64) -> String {
-    format!("{who} {number}\n")
+    format!("{who:04} {number:0250}\n")
 }
 
 /// Does something again that a full disk has refused, once there is room.

@@ -12,7 +12,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::net::Net;
 use brickfs_tests::nodes::{Nodes, name_of};
-use brickfs_tests::recorders::Recorders;
+use brickfs_tests::recorders::{Recorders, SHARED};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -123,6 +123,11 @@ impl Site {
             let free = statvfs(self.disks[node - 1].path()).map(|space| space.f_bavail * space.f_frsize).at(&path)?;
             fallocate(&file, FallocateFlags::empty(), 0, free - free / 200).at(&path)
         })?;
+        // New files go to a set that has room, so only the appends are certain to be refused.
+        let mut bricks = (0..SETS).flat_map(|set| self.safe.members(set));
+        if !bricks.any(|(on, brick)| *on == node && fs::metadata(brick.join(SHARED)).is_ok_and(|it| it.len() > 0)) {
+            self.fill(node % NODES + 1)?;
+        }
         eventually_ok("programs get ENOSPC", SEEN_WITHIN, || {
             self.recorders.hurry();
             ensure!(self.recorders.refused() > before, "{:#}", self.safe.status(node % NODES + 1)?);
