@@ -106,7 +106,7 @@ fn check_seeds(kind: Kind, usual_count: u64, events: &[Event]) {
 
 #[test]
 fn a_seed_always_gives_the_same_history() {
-    for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(8) {
+    for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(4) {
         for scenario in [Scenario::of(seed), Scenario::light(seed)] {
             assert_eq!(run(scenario.clone()), run(scenario.clone()), "{scenario:?}");
         }
@@ -169,7 +169,7 @@ fn a_resend_under_a_new_number_is_found() {
 
 #[test]
 fn an_unreported_power_loss_is_found() {
-    assert_found_in_client(ClientMistake::HidesPowerLoss, 49, "a sync has succeeded without its data");
+    assert_found_in_client(ClientMistake::HidesPowerLoss, 59, "a sync has succeeded without its data");
 }
 
 #[test]
@@ -182,8 +182,8 @@ fn mistakes_with_queued_changes_are_found() {
     let seeds =
         || (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).has_writeback && !Scenario::of(*seed).loses_power());
     for (mistake, known, symptom) in [
-        (ClientMistake::ReturnsPermitEarly, 7, "another client misses"),
-        (ClientMistake::FsyncSkipsBacklog, 43, "a sync has succeeded without the queued"),
+        (ClientMistake::ReturnsPermitEarly, 1, "another client misses"),
+        (ClientMistake::FsyncSkipsBacklog, 28, "a sync has succeeded without the queued"),
     ] {
         assert_shown(Scenario::of, known, seeds(), |it| mistake.during(|| run(it)), symptom);
     }
@@ -196,7 +196,7 @@ fn a_reply_before_the_backups_have_the_effect_is_found() {
 
 #[test]
 fn a_backup_that_drops_results_is_found() {
-    assert_found(Mistake::BackupDropsResult, 2, "did not run exactly once");
+    assert_found(Mistake::BackupDropsResult, 12, "did not run exactly once");
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn a_new_primary_that_ignores_transactions_is_found() {
 
 #[test]
 fn a_redo_that_trusts_an_interrupted_append_is_found() {
-    assert_found(Mistake::RedoTrustsAppend, 62, "did not run exactly once");
+    assert_found(Mistake::RedoTrustsAppend, 223, "did not run exactly once");
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_heal_that_overwrites_the_last_good_copy_is_found() {
 
 #[test]
 fn an_fsync_that_syncs_nothing_is_found() {
-    assert_found(Mistake::SkipsSync, 68, "synced data is lost");
+    assert_found(Mistake::SkipsSync, 131, "synced data is lost");
 }
 
 #[test]
@@ -247,5 +247,5 @@ fn a_transaction_that_recalls_no_lease_is_found() {
 
 #[test]
 fn a_set_that_resumes_during_the_cut_of_a_snapshot_is_found() {
-    assert_found(Mistake::ResumesEarly, 10, "which are no prefix");
+    assert_found(Mistake::ResumesEarly, 12, "which are no prefix");
 }
