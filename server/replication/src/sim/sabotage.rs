@@ -57,7 +57,7 @@ pub enum Sabotage {
 /// Each mistake, with a seed near which it is found: the search begins there.
 pub const ALL: [(Sabotage, u64); 19] = [
     (Sabotage::AcksWhatItSends, 0),
-    (Sabotage::TakesLowerEpochs, 30),
+    (Sabotage::TakesLowerEpochs, 66),
     (Sabotage::RemovesBeforeTheCommit, 0),
     (Sabotage::PromotesAnybody, 0),
     (Sabotage::ServesWithoutGrants, 95),
@@ -67,14 +67,14 @@ pub const ALL: [(Sabotage, u64); 19] = [
     (Sabotage::KeepsOtherResults, 0),
     (Sabotage::RepliesAtOnce, 0),
     (Sabotage::PromisesNothing, 80),
-    (Sabotage::LeadsAtOnce, 290),
+    (Sabotage::LeadsAtOnce, 341),
     (Sabotage::HealsWithoutLock, 0),
     (Sabotage::SkipsWhatIsDirty, 0),
     (Sabotage::HealsWithoutRecord, 1_900),
     (Sabotage::ForgetsTheJoiner, 0),
     (Sabotage::AppliesAsTheyCome, 0),
     (Sabotage::BelievesOlderCopies, 0),
-    (Sabotage::SyncsAlone, 350),
+    (Sabotage::SyncsAlone, 857),
 ];
 
 impl Sabotage {
