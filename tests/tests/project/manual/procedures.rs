@@ -1,5 +1,5 @@
-//! Runs the commands of the installation and operations pages on real nodes. Each operations section gets a new
-//! cluster, set up by the installation page, unless it is in `SHARED_CLUSTERS`.
+//! Runs the commands of the installation, operations and upgrade pages on real nodes. Each section of the last two
+//! gets a new cluster, set up by the installation page, unless it is in `SHARED_CLUSTERS`.
 //! `MANUAL_SECTION=text` runs only the sections with that text in the title.
 
 use super::hosts::{Hosts, NEEDS};
@@ -26,7 +26,7 @@ const PARTS: usize = 3;
 /// The sections of each list run on one cluster, in this order. Each leaves in place the nodes and bricks that
 /// the later ones name.
 const SHARED_CLUSTERS: [&[&str]; 5] = [
-    &["Restart a node", "Stop and start the whole cluster", "Upgrade", "Restore the configuration"],
+    &["Restart a node", "Stop and start the whole cluster", "Upgrade the nodes", "Restore the configuration"],
     &["Replace a failed disk", "Replace a node"],
     &[
         "Verify and heal the replicas",
@@ -123,9 +123,10 @@ fn the_installation_page_works() {
     });
 }
 
-/// The sections of the operations page, grouped by the cluster that they run on.
+/// The sections of the operations and upgrade pages, grouped by the cluster that they run on.
 fn operations_by_cluster() -> anyhow::Result<Vec<Vec<Section>>> {
     let mut sections = parse("operations.md", &read_page("operations.md")?)?;
+    sections.extend(parse("upgrade.md", &read_page("upgrade.md")?)?);
     let mut groups = Vec::new();
     for titles in SHARED_CLUSTERS {
         let take = |title: &&str| Ok(sections.remove(position(&sections, title)?));
