@@ -190,7 +190,7 @@ fn promtool_accepts_the_metrics_and_the_rules_and_dashboard_use_only_those() {
         check_rules(&dir.join("queries.yml"))?;
 
         let served: BTreeSet<&str> = text.lines().filter(|line| !line.starts_with('#')).flat_map(metrics_in).collect();
-        let manual = fs::read_to_string(project_dir().join("docs/monitoring.md"))?;
+        let manual = fs::read_to_string(project_dir().join("docs/scripting.md"))?;
         for user in [&dashboard, &fs::read_to_string(&alerts)?] {
             let used = metrics_in(user);
             ensure!(used.len() > 10 && used.is_subset(&served), "not served: {:?}", used.difference(&served));
