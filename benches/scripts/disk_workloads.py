@@ -14,13 +14,13 @@ from harness import sh
 PAGE = 8192
 
 
-def repeat(seconds: float, threads: int, step: Callable[[int, int], object]) -> int:
-    """Call `step` with the number of the thread and a count until the time is over."""
+def repeat(seconds: float, threads: int, step: Callable[[int, int], object], at_least: int = 1) -> int:
+    """Call `step` with the number of the thread and a count until the time is over, and so often in each thread."""
     end = time.monotonic() + seconds
 
     def loop(thread: int) -> int:
         done = 0
-        while not done or time.monotonic() < end:
+        while done < at_least or time.monotonic() < end:
             step(thread, done)
             done += 1
         return done
@@ -41,7 +41,7 @@ def read(path: Path) -> int:
     return path.stat().st_size >> 20
 
 
-def mail(boxes: list[Path], seconds: float) -> int:
+def mail(boxes: list[Path], seconds: float, syncs_directory: bool = True) -> int:
     """Each thread delivers to its maildir: it writes and syncs a file, renames it, and syncs the directory."""
     sh("mkdir -p " + " ".join(f"{box}/tmp {box}/new" for box in set(boxes)))
 
@@ -51,9 +51,10 @@ def mail(boxes: list[Path], seconds: float) -> int:
             file.write(b"m" * 6000)
             os.fsync(file.fileno())
         os.rename(box / f"tmp/{thread}.{n}", box / f"new/{thread}.{n}")
-        directory = os.open(box / "new", os.O_RDONLY)
-        os.fsync(directory)
-        os.close(directory)
+        if syncs_directory:
+            directory = os.open(box / "new", os.O_RDONLY)
+            os.fsync(directory)
+            os.close(directory)
 
     return repeat(seconds, len(boxes), deliver)
 
@@ -64,7 +65,7 @@ def database(path: Path, seconds: float) -> int:
         return repeat(seconds, 1, lambda _, n: db.execute("insert into t values (?, randomblob(200))", (n,)).close())
 
 
-def overwrite(paths: list[Path], seconds: float) -> int:
+def overwrite(paths: list[Path], seconds: float, at_least: int = 1) -> int:
     """Each thread overwrites random pages of its file, and syncs each page."""
     with contextlib.ExitStack() as cleanup:
         files = [cleanup.enter_context(path.open("r+b", buffering=0)).fileno() for path in paths]
@@ -74,7 +75,7 @@ def overwrite(paths: list[Path], seconds: float) -> int:
             os.pwrite(files[thread], os.urandom(PAGE), random.randrange(pages[thread]) * PAGE)
             os.fdatasync(files[thread])
 
-        return repeat(seconds, len(files), commit)
+        return repeat(seconds, len(files), commit, at_least)
 
 
 def shared_directory(mounts: list[Path], seconds: float) -> int:
