@@ -19,7 +19,7 @@ const OUTSIDE_WORLD: [&str; 8] =
 const RETRY_CODECS: [&str; 3] = ["common/src/errno.rs", "server/set/src/stop.rs", "client/src/calls/retry.rs"];
 
 /// The path and the code of each source file below a folder, without tests and comments.
-fn sources(folder: &str) -> anyhow::Result<Vec<(String, String)>> {
+pub fn sources(folder: &str) -> anyhow::Result<Vec<(String, String)>> {
     let mut sources = Vec::new();
     for path in files_with(&["rs"])? {
         let name = short(&path);

@@ -2,6 +2,7 @@
 
 mod boot;
 mod hosts;
+mod messages;
 mod mirror;
 mod node_init;
 mod packages;
