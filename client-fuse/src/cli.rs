@@ -35,7 +35,7 @@ Mount options:
   ro, rw            Mount read-only or read-write [default: rw]
   bg, fg            With bg, keep trying in the background until the volume is available [default: fg]
   loose             Cache names and attributes for 1 s. Faster, but can lose writes to files that other mounts change
-  strict            Do not merge opens, closes and small writes with other requests
+  strict            Do not merge opens, closes and small writes with other requests, nor let the kernel cache attributes
   writeback         Do not wait for removals, nor for changes in new directories. Faster, but a crash loses the last ones
   timeout=SECONDS   Same as --timeout
   poll=on|off       Same as --poll

@@ -258,6 +258,7 @@ fn serve(
     jobs: Jobs,
 ) -> anyhow::Result<fuser::BackgroundSession> {
     shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
+    jobs.connect(&session)?;
     let isolation = worker.and_then(|worker| Isolation::if_needed(&worker.device, &session));
     let session = session.spawn().context("cannot start the FUSE session")?;
     jobs.serve(&session.notifier(), isolation, plan.consistency)?;

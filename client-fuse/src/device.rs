@@ -18,7 +18,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 const FUSE_DEV_IOC_CLONE: rustix::ioctl::Opcode = rustix::ioctl::opcode::read::<u32>(229, 0);
-const NOTIFY_INVAL_INODE: i32 = 2;
+/// The notification that invalidates an inode.
+pub const NOTIFY_INVAL_INODE: i32 = 2;
 const NOTIFY_RESEND: i32 = 7;
 /// Set in the number of a request that is delivered again.
 const UNIQUE_RESEND: u64 = 1 << 63;
@@ -46,6 +47,13 @@ pub enum Watched {
     Elapsed,
     /// The connection has ended.
     Unmounted,
+}
+
+/// Sends a reply, or a notification if `unique` is 0.
+pub fn send(device: impl AsFd, unique: u64, code: i32, body: &[u8]) -> Result<(), Errno> {
+    let length = (OUT_HEADER_BYTES + body.len()) as u32;
+    let message = [&length.to_ne_bytes()[..], &code.to_ne_bytes(), &unique.to_ne_bytes(), body].concat();
+    rustix::io::write(device, &message).map(drop)
 }
 
 impl AsFd for Device {
@@ -116,17 +124,10 @@ impl Device {
         Ok(session)
     }
 
-    /// Sends a reply, or a notification if `unique` is 0.
-    fn send(&self, unique: u64, code: i32, body: &[u8]) -> Result<(), Errno> {
-        let length = (OUT_HEADER_BYTES + body.len()) as u32;
-        let message = [&length.to_ne_bytes()[..], &code.to_ne_bytes(), &unique.to_ne_bytes(), body].concat();
-        rustix::io::write(self, &message).map(drop)
-    }
-
     /// Drops all cached pages of an inode. It may block until requests have been answered.
     pub fn drop_pages(&self, ino: u64) {
         // An error means that the kernel does not have the inode.
-        self.send(0, NOTIFY_INVAL_INODE, &[ino, 0, 0].map(u64::to_ne_bytes).concat()).ok();
+        send(self, 0, NOTIFY_INVAL_INODE, &[ino, 0, 0].map(u64::to_ne_bytes).concat()).ok();
     }
 
     /// Fails the requests that other descriptors have read and not answered (Linux 6.9).
@@ -135,7 +136,7 @@ impl Device {
     /// be left for a worker to read.
     pub fn refuse_unanswered(&self) -> Result<(), Errno> {
         rustix::fs::fcntl_setfl(self, OFlags::NONBLOCK)?;
-        self.send(0, NOTIFY_RESEND, &[])?;
+        send(self, 0, NOTIFY_RESEND, &[])?;
         let mut buffer = vec![0; BUFFER_BYTES];
         loop {
             match self.refuse_one(&mut buffer) {
@@ -168,7 +169,7 @@ impl Device {
             LOOKUP => libc::ENOMEM,
             _ => libc::EIO,
         };
-        self.send(unique, -errno, &[]).map(|()| Some(unique))
+        send(self, unique, -errno, &[]).map(|()| Some(unique))
     }
 
     /// Waits until `wake` is readable, the time is over or the connection ends. With `refuses`, requests fail meanwhile.

@@ -1,5 +1,6 @@
 //! The mount's Linux host: clocks, /proc, and the threads that notify the kernel.
 
+use crate::attributes::AttributeCache;
 use crate::lanes::Lanes;
 use crate::relay::{Channel, Isolation};
 use anyhow::Context as _;
@@ -8,6 +9,7 @@ use fuser::{INodeNo, Notifier};
 use rustix::time::{ClockId, clock_gettime};
 use std::ffi::OsStr;
 use std::hash::{BuildHasher as _, RandomState};
+use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -24,21 +26,28 @@ const SLEEP_TIMEOUT: Duration = Duration::from_millis(200);
 pub struct Linux {
     /// For pages, invalidations and moved directories.
     queues: [mpsc::Sender<(u64, Job)>; 3],
+    attributes: Arc<AttributeCache>,
 }
 
 /// The jobs of a `Linux`, which wait until the mount has a kernel to notify.
-pub struct Jobs([Lanes<Job>; 3]);
+pub struct Jobs([Lanes<Job>; 3], Arc<AttributeCache>);
 
 impl Linux {
     /// A host without its threads.
     pub fn new() -> (Linux, Jobs) {
         let [pages, invalidations, moved] = [(); 3].map(|()| mpsc::channel());
-        let jobs = Jobs([pages.1, invalidations.1, moved.1].map(Lanes::new));
-        (Linux { queues: [pages.0, invalidations.0, moved.0] }, jobs)
+        let attributes = Arc::new(AttributeCache::default());
+        let jobs = Jobs([pages.1, invalidations.1, moved.1].map(Lanes::new), attributes.clone());
+        (Linux { queues: [pages.0, invalidations.0, moved.0], attributes }, jobs)
     }
 }
 
 impl Jobs {
+    /// Lets the host invalidate attributes, which needs no thread.
+    pub fn connect(&self, device: impl AsFd) -> anyhow::Result<()> {
+        self.1.connect(device).context("cannot duplicate the descriptor of /dev/fuse")
+    }
+
     /// Starts the threads, which end with the process.
     pub fn serve(
         self,
@@ -89,6 +98,14 @@ impl Host for Linux {
         };
         // This fails only if mounting has. Dropping the job would continue its operation under the mount's lock.
         self.queues[queue].send((key, job)).unwrap_or_else(std::mem::forget);
+    }
+
+    fn can_drop_attributes(&self) -> bool {
+        self.attributes.is_connected()
+    }
+
+    fn drop_attributes(&self, ino: u64) -> bool {
+        self.attributes.invalidate(ino)
     }
 
     fn is_killed(&self, pid: u32) -> bool {

@@ -1,6 +1,7 @@
 //! `brickfs`: mounts a BrickFS volume. `brickfs [SOURCE] MOUNTPOINT [-o OPTIONS]`.
 
 mod adapter;
+mod attributes;
 mod cli;
 mod daemon;
 mod device;

@@ -35,6 +35,14 @@ pub enum Mistake {
     RemovesChangedFile,
     /// fsync does not wait for the backlog.
     FsyncSkipsBacklog,
+    /// A recall is acknowledged before the kernel's attributes are invalidated.
+    AcknowledgesBeforeInvalidating,
+    /// Attributes get a timeout before the kernel has stored them.
+    TrustsFirstReply,
+    /// A recall is acknowledged although the invalidation has not found its inode.
+    IgnoresMissedInode,
+    /// Attributes are invalidated after their term has ended.
+    InvalidatesAfterTerm,
 }
 
 #[cfg(feature = "mistakes")]

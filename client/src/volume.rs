@@ -274,6 +274,12 @@ impl Volume {
         leases::renew(self.links.of_set(set), set, done);
     }
 
+    /// While this is set, no recall is acknowledged, so the servers wait for the end of the term.
+    #[doc(hidden)]
+    pub fn hold_acknowledgements(&self, holds: bool) {
+        self.links.first().view.leases.holds_acknowledgements.store(holds, std::sync::atomic::Ordering::Release);
+    }
+
     /// The node on this host, if the client has connected through its Unix socket.
     pub fn own_node(&self) -> Option<NodeId> {
         let first = self.links.first();

@@ -82,6 +82,8 @@ pub trait Backend: Send + Sync {
     fn leases_of(&self, reply: &FopReply) -> Vec<Lease>;
     /// See `Volume::renew_term`.
     fn renew_term(&self, set: SetId, done: Box<dyn FnOnce() + Send>);
+    /// See `Volume::hold_acknowledgements`.
+    fn hold_acknowledgements(&self, _holds: bool) {}
     /// The volume, for reads from its backups.
     fn volume(&self) -> Option<&Volume> {
         None
@@ -208,6 +210,10 @@ impl Backend for Volume {
 
     fn renew_term(&self, set: SetId, done: Box<dyn FnOnce() + Send>) {
         Volume::renew_term(self, set, done);
+    }
+
+    fn hold_acknowledgements(&self, holds: bool) {
+        Volume::hold_acknowledgements(self, holds);
     }
 
     fn volume(&self) -> Option<&Volume> {

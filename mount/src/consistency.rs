@@ -12,7 +12,8 @@ pub enum Consistency {
     Loose,
     /// The default: a call by path sees every change of a name or attribute, and every close, that has returned anywhere.
     Coherent,
-    /// `strict`: coherent, and opens, closes and small writes are not merged with other requests.
+    /// `strict`: coherent, and opens, closes and small writes are not merged with other requests. The kernel caches no
+    /// attributes.
     Strict,
     /// `gateway`: strict, and files bypass the page cache and the write queue.
     Gateway,

@@ -16,6 +16,11 @@ pub trait Host: Send + Sync {
     fn random(&self) -> u64;
     /// Runs a job later, on a thread that may block, and after the earlier jobs of its lane.
     fn schedule(&self, lane: Lane, job: Job);
+    /// Whether the kernel supports `drop_attributes`.
+    fn can_drop_attributes(&self) -> bool;
+    /// Invalidates an inode's attributes and ACLs in the kernel, with the replies that are on their way there. False if the
+    /// kernel does not have the inode.
+    fn drop_attributes(&self, ino: u64) -> bool;
     /// Whether a thread has a fatal signal.
     fn is_killed(&self, pid: u32) -> bool;
     /// Whether a thread has this supplementary group.

@@ -53,7 +53,7 @@ pub struct Told {
     pub ino: u64,
     /// Its attributes.
     pub attr: Attr,
-    /// For how long the kernel may cache them, and the name that led to them.
+    /// For how long the kernel may cache them, and the name that led to them. See also `Fs::attribute_timeout`.
     pub ttl: Duration,
 }
 

@@ -36,6 +36,8 @@ pub enum Event {
     CrossSetRename,
     /// A mount has answered from its cache under a lease.
     LeaseHit,
+    /// The kernel of a coherent mount has answered a stat.
+    KernelHit,
     Recall,
     BackupRead,
     /// A backup has refused a mount's read.
@@ -57,7 +59,7 @@ pub enum Event {
 }
 
 impl Event {
-    pub const ALL: [Event; 25] = [
+    pub const ALL: [Event; 26] = [
         Event::Failover,
         Event::Heal,
         Event::FullHealResumed,
@@ -70,6 +72,7 @@ impl Event {
         Event::StripedWrite,
         Event::CrossSetRename,
         Event::LeaseHit,
+        Event::KernelHit,
         Event::Recall,
         Event::BackupRead,
         Event::BackupReadFailed,

@@ -98,6 +98,7 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<
     if cluster.scenario.has_writeback {
         all.push(Mount::new(cluster, Scenario::CLIENTS + 2, Options { has_writeback: true, ..Options::REMOTE }).await);
     }
+    all.iter().filter(|mount| mount.staleness.is_zero()).for_each(|mount| mount.wake(mount::WakeUp::Randomly));
     let mounts = mounts.get_or_init(|| all);
     let work = async {
         futures::join!(workload.run(mounts), faults::inject(cluster), replacement::operate(cluster));

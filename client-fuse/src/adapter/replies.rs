@@ -37,6 +37,16 @@ pub fn entry(reply: ReplyEntry) -> impl Reply<Told> {
     }
 }
 
+/// The reply to a lookup, with the timeout of its attributes.
+pub fn found(reply: ReplyEntry) -> impl Reply<(Duration, Told)> {
+    move |result: Result<(Duration, Told), Errno>| match result {
+        Ok((timeout, Told { ino, attr, ttl })) => {
+            reply.entry_with_ttls(&timeout, &ttl, &file_attr(ino, &attr), generation(ino, &attr));
+        }
+        Err(errno) => reply.error(fuse_errno(errno)),
+    }
+}
+
 pub fn attr(reply: ReplyAttr) -> impl Reply<Told> {
     move |result: Result<Told, Errno>| match result {
         Ok(told) => reply.attr(&told.ttl, &file_attr(told.ino, &told.attr)),

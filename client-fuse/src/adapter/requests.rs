@@ -6,7 +6,7 @@ use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Making, RenameFlags};
 use brickfs_common::locks::{LockKind, LockRange};
-use brickfs_mount::{Creating, End, Locking, Writing};
+use brickfs_mount::{Creating, End, Locking, Told, Writing};
 use bytes::Bytes;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Forget, INodeNo, IoctlFlags, KernelConfig,
@@ -50,14 +50,14 @@ impl Filesystem for Mount {
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (caller, name, handles) = (caller(req), bytes(name), self.file_handles.clone());
         let failed = self.failed_lookups.clone();
-        self.run(replies::entry(reply), async move |fs| {
+        self.run(replies::found(reply), async move |fs| {
             let found = match handles {
                 Some(handles) => handles.look_up(caller, (parent.0, &name)).await,
                 None => fs.look_up(caller, (parent.0, &name)).await,
             };
             match (found, failed) {
                 (Err(errno), Some(failed)) => Err(failed.translate(&fs, (parent.0, &name[..]), errno)),
-                (found, _) => found,
+                (found, _) => found.map(|told| (fs.attribute_timeout(caller, &told), told)),
             }
         });
     }
@@ -81,7 +81,10 @@ impl Filesystem for Mount {
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
         let caller = caller(req);
-        self.run(replies::attr(reply), async move |fs| fs.get_attr(caller, ino.0).await);
+        self.run(replies::attr(reply), async move |fs| {
+            let told = fs.get_attr(caller, ino.0).await?;
+            Ok(Told { ttl: fs.attribute_timeout(caller, &told), ..told })
+        });
     }
 
     /// The kernel then uses `getattr`. fuser's default does the same, but logs a warning.

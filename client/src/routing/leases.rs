@@ -3,7 +3,7 @@
 use brickfs_common::ids::SetId;
 use brickfs_common::leases::{LeaseEvent, LocalOpens};
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 type OnEvent = Box<dyn Fn(LeaseEvent) + Send + Sync>;
@@ -13,6 +13,8 @@ type OnEvent = Box<dyn Fn(LeaseEvent) + Send + Sync>;
 pub(crate) struct Leases {
     on_event: OnceLock<OnEvent>,
     pub last_abandoned: AtomicU64,
+    /// See `Volume::hold_acknowledgements`.
+    pub holds_acknowledgements: AtomicBool,
     /// The session from which each set's leases come. A new primary's term must not revive the old one's leases, so its
     /// grants are ignored until the old session has voided them.
     sources: Mutex<BTreeMap<SetId, usize>>,

@@ -90,7 +90,8 @@ pub(crate) fn on_recall(shared: &Session, recall: v1::LeaseRecall) {
 }
 
 fn send_report(shared: &Session, mut state: MutexGuard<'_, State>, set: SetId, report: Report, done: Done) {
-    let acknowledged = state.leases.terms.acknowledge(set).max(report.acknowledged);
+    let is_held = shared.view.leases.holds_acknowledgements.load(Ordering::Acquire);
+    let acknowledged = report.acknowledged.max(if is_held { 0 } else { state.leases.terms.acknowledge(set) });
     state.leases.report = Some(Report { session: shared.session(), acknowledged, ..report });
     let new = NewCall { set, placed: shared.view.place(set), caller: Caller::default(), fop: Fop::Renew };
     let waker = shared.push(&mut state, new, Limit { patience: shared.options.timeout, ..Limit::NONE }, done);

@@ -14,9 +14,9 @@
 //! Without a lease, a loose mount uses two kinds of **recent** entries until its timeout has passed since their
 //! request: attributes, and the absence of names in a directory that it has created.
 //!
-//! The kernel may keep an answer for the same timeout, counted from when the answer was known to be true. A recall therefore
-//! needs nothing from the kernel. Dropping a dentry would take the parent's lock, which a local `unlink` holds while it
-//! waits for another mount's acknowledgement, so two mounts could wait for each other.
+//! The kernel may keep an answer for the same timeout, counted from when the answer was known to be true. Under a lease it
+//! also keeps attributes (`state::timeouts`), but no names. Dropping a dentry would take the parent's lock, which a local
+//! `unlink` holds while it waits for another mount's acknowledgement, so two mounts could wait for each other.
 
 mod answers;
 mod backup_reads;
@@ -255,7 +255,19 @@ impl Cache {
         (gfid == self.root || object.unnamed_subjects().iter().all(is_quiet)).then_some((object, lease))
     }
 
-    fn is_running(&self, set: SetId, now: Instant) -> bool {
+    /// The lease that covers exactly these attributes, and its set. The term may have lapsed.
+    pub fn lease_on(&self, attr: &Attr, now: Instant) -> Option<(LeaseId, SetId)> {
+        let (object, lease) = self.settled(attr.gfid, now)?;
+        (object.predicted.is_none() && object.leased_attr()? == attr).then_some((LeaseId(lease.received), lease.set))
+    }
+
+    /// A number that changes whenever this mount queues, begins or finishes a change.
+    pub fn last_own_change(&self) -> u64 {
+        self.changes.last_change()
+    }
+
+    /// Whether a set's term is running at that time.
+    pub fn is_running(&self, set: SetId, now: Instant) -> bool {
         self.terms.get(&set).is_some_and(|term| now < term.until)
     }
 

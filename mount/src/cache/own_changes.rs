@@ -50,11 +50,13 @@ pub struct OwnChanges {
     clock: u64,
     in_flight: BTreeMap<Subject, InFlight>,
     changed_at: Vec<u64>,
+    /// The latest of those times.
+    last_change: u64,
 }
 
 impl OwnChanges {
     pub fn new() -> OwnChanges {
-        OwnChanges { clock: 0, in_flight: BTreeMap::new(), changed_at: vec![0; BUCKETS + 2] }
+        OwnChanges { clock: 0, in_flight: BTreeMap::new(), changed_at: vec![0; BUCKETS + 2], last_change: 0 }
     }
 
     /// Returns a time that is later than all earlier ones.
@@ -66,7 +68,7 @@ impl OwnChanges {
     /// Outdates the replies to all earlier requests.
     pub fn touch(&mut self, subject: Subject) {
         let clock = self.tick();
-        self.changed_at[subject.bucket()] = clock;
+        (self.changed_at[subject.bucket()], self.last_change) = (clock, clock);
         self.in_flight.entry(subject).and_modify(|changes| changes.touched = clock);
     }
 
@@ -83,6 +85,11 @@ impl OwnChanges {
         }
         self.touch(subject);
         count == 1 && touched < sent
+    }
+
+    /// When any subject was last touched.
+    pub fn last_change(&self) -> u64 {
+        self.last_change
     }
 
     pub fn is_in_flight(&self, subject: Subject) -> bool {

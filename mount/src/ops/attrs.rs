@@ -24,6 +24,12 @@ impl Fs {
         Ok(told)
     }
 
+    /// For how long the kernel may cache the result of `look_up` or `get_attr`, without the name. Call it once, just before
+    /// the reply.
+    pub fn attribute_timeout(self: &Arc<Self>, caller: Caller, told: &Told) -> Duration {
+        self.with(|state| state.attribute_timeout(caller.pid, told))
+    }
+
     async fn cached_attr(self: &Arc<Self>, caller: Caller, ino: u64) -> Result<Option<Told>, Errno> {
         let (nameless, object, is_busy) =
             self.with(|state| (state.tables.nameless(ino), state.object(ino), state.changes.is_busy(ino)));

@@ -59,7 +59,7 @@ impl Fs {
         }
     }
 
-    /// Applies a new term or a recall. It does not wait for the kernel.
+    /// Applies a new term or a recall. When it returns, the kernel has no attributes that a recall has outdated.
     pub(crate) fn handle_lease_event(self: &Arc<Self>, event: &LeaseEvent) {
         self.with(|state| state.handle_lease_event(event));
     }

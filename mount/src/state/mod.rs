@@ -11,6 +11,7 @@ mod queueing;
 mod reads;
 mod requests;
 mod restart;
+mod timeouts;
 mod writeback;
 mod writes;
 
@@ -76,6 +77,7 @@ pub struct State {
     moved_dirs: moved_dirs::MovedDirs,
     inherited: inherited::Inherited,
     pages: pages::Pages,
+    timeouts: timeouts::Timeouts,
     appends: Appends,
     contents: Contents,
     /// The last open was for reading, so that of the next looked-up file probably will be too.
@@ -106,6 +108,7 @@ impl State {
             moved_dirs: moved_dirs::MovedDirs::default(),
             inherited: inherited::Inherited::default(),
             pages: pages::Pages::new(consistency == Consistency::Gateway),
+            timeouts: timeouts::Timeouts::new(consistency),
             appends: Appends::default(),
             contents: Contents::default(),
             opens_for_reading: false,
@@ -120,6 +123,7 @@ impl State {
         self.advance_changes();
         self.return_permit();
         self.record_backlog();
+        self.revoke_after_own_change();
         (std::mem::take(&mut self.notices), std::mem::take(&mut self.effects))
     }
 
@@ -146,6 +150,7 @@ impl State {
 
     /// Sends what is deferred, and ends what has expired.
     pub fn tick(&mut self, now: Instant) {
+        self.revoke_timeouts();
         self.send_deferred();
         self.changes.expire_pace(now);
         self.expire_moved_dirs(now);

@@ -318,9 +318,12 @@ impl State {
         }
     }
 
-    /// Applies a new term or a recall. The acknowledgement cannot wait for a drop, which may wait for a read that waits for
-    /// the recall.
+    /// Applies a new term or a recall. The acknowledgement cannot wait for a drop of pages, which may wait for a read that
+    /// waits for the recall.
     pub fn handle_lease_event(&mut self, event: &LeaseEvent) {
+        if !matches!(event, LeaseEvent::Term(..)) {
+            self.revoke_timeouts();
+        }
         self.tables.cache().handle(event);
         self.check_recall(event);
         if let LeaseEvent::Recalled { keys, .. } = event {

@@ -4,6 +4,7 @@
 use super::Asked;
 use super::cached::KernelSize;
 use super::names::DentryKey;
+use super::settled::Settled;
 use super::versions::CachedVersion;
 use crate::ledger::{InodeRecord, Ledger, marks::RETIRED};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
@@ -16,7 +17,7 @@ pub const ROOT_INO: u64 = 1;
 /// Below this many entries the table keeps its room.
 const SHRINK_MIN: usize = 4096;
 
-/// One object that the kernel knows. There may be millions: 112 bytes.
+/// One object that the kernel knows. There may be millions: 128 bytes.
 pub struct Inode {
     /// The object and its home.
     pub object: ObjectRef,
@@ -33,6 +34,8 @@ pub struct Inode {
     pub size: KernelSize,
     /// The version of its cached pages.
     pub pages: CachedVersion,
+    /// Whether the kernel has stored its current attributes.
+    pub settled: Settled,
     has_acl: bool,
     /// The kernel may have an access list of it that the name by which it is found now does not make it ask for again.
     pub has_old_acl: bool,
@@ -60,6 +63,7 @@ impl Inode {
             told_ctime_ns: i64::MIN,
             size: KernelSize::default(),
             pages: CachedVersion::default(),
+            settled: Settled::default(),
             has_old_acl: false,
             has_acl: true,
             is_linked: true,
@@ -109,6 +113,7 @@ impl Inode {
     /// This mount changes it.
     pub fn change(&mut self, clock: u64) {
         self.changed_at = clock;
+        self.settled.forget();
         self.pages = CachedVersion::default();
     }
 }

@@ -28,6 +28,7 @@ pub mod permit;
 pub mod pins;
 pub mod private;
 pub mod release_queue;
+mod settled;
 mod shown_times;
 mod told;
 pub mod versions;

@@ -192,6 +192,14 @@ impl Host for Machine {
         lock(&self.jobs).push_back((lane, job));
     }
 
+    fn can_drop_attributes(&self) -> bool {
+        false
+    }
+
+    fn drop_attributes(&self, _ino: u64) -> bool {
+        false
+    }
+
     fn is_killed(&self, _pid: u32) -> bool {
         false
     }

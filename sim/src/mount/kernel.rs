@@ -4,6 +4,8 @@
 //! file until a write, a notification, or an open that is not told to keep it. Programs name objects as by a file handle.
 
 use super::Mount;
+use super::attributes::Attributes;
+use super::threads::Threads;
 use crate::cluster::{Event, lock};
 use crate::fops::Entry;
 use brickfs_client::volume::Caller;
@@ -27,7 +29,6 @@ pub const PROGRAM: Caller = Caller { uid: 0, gid: 0, pid: 1 << 31 };
 
 #[derive(Default)]
 struct Inode {
-    attr: Option<(Attr, Instant)>,
     page: Option<Bytes>,
     /// Counts the drops of the page. A read that overlaps one leaves no page.
     drops: u64,
@@ -39,6 +40,7 @@ type DentryKey = (u64, Vec<u8>);
 /// The part that notifications change.
 #[derive(Default)]
 pub struct Caches {
+    pub attributes: Mutex<Attributes>,
     inodes: Mutex<BTreeMap<u64, Inode>>,
     dentries: Mutex<BTreeMap<DentryKey, (Told, Instant)>>,
 }
@@ -55,7 +57,7 @@ impl Caches {
 
 impl Kernel for Caches {
     fn drop_pages(&self, ino: u64, span: Span) {
-        self.inode(ino, |inode| inode.attr = None);
+        lock(&self.attributes).invalidate(ino);
         if span != NO_PAGES {
             self.drop_page(ino);
         }
@@ -78,6 +80,7 @@ impl Kernel for Caches {
 #[derive(Default)]
 pub struct Model {
     pub caches: Arc<Caches>,
+    pub threads: Threads,
     numbers: RefCell<BTreeMap<Gfid, u64>>,
     /// The requests that have no answer, for the report of a hang.
     waiting: RefCell<BTreeMap<u64, &'static str>>,
@@ -150,22 +153,25 @@ impl Mount {
             return Ok(told.attr.clone());
         }
         let (parent, name) = key.clone();
-        let told = self.request("lookup", async move |fs| fs.look_up(PROGRAM, (parent, &name)).await).await?;
+        let (told, _) =
+            self.ask_attributes("lookup", async move |fs, caller| fs.look_up(caller, (parent, &name)).await).await?;
         self.kernel.numbers.borrow_mut().insert(told.attr.gfid, told.ino);
         lock(&self.kernel.caches.dentries).insert(key, (told.clone(), Instant::now() + told.ttl));
         Ok(told.attr)
     }
 
     pub async fn stat(&self, object: ObjectRef) -> Result<Attr, Errno> {
-        let (ino, caches) = (self.ino(object), &self.kernel.caches);
-        if let Some((attr, _)) =
-            caches.inode(ino, |inode| inode.attr.clone()).filter(|(_, until)| Instant::now() < *until)
-        {
+        let ino = self.ino(object);
+        if let Some(attr) = lock(&self.kernel.caches.attributes).cached(ino) {
+            self.machine.cluster.count(Event::KernelHit, self.staleness.is_zero().into());
             return Ok(attr);
         }
-        let told = self.request("stat", async move |fs| fs.get_attr(PROGRAM, ino).await).await?;
-        caches.inode(ino, |inode| inode.attr = Some((told.attr.clone(), Instant::now() + told.ttl)));
-        Ok(told.attr)
+        Ok(self.ask_attributes("stat", async move |fs, caller| fs.get_attr(caller, ino).await).await?.1)
+    }
+
+    /// Frees an inode, as under memory pressure. The mount has not read the FORGET yet.
+    pub fn evict(&self, object: ObjectRef) {
+        lock(&self.kernel.caches.attributes).evict(self.ino(object));
     }
 
     pub async fn get_xattr(&self, object: ObjectRef, name: &'static str) -> Result<Bytes, Errno> {

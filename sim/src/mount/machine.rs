@@ -19,6 +19,8 @@ pub struct Machine {
     pub cluster: Arc<Cluster>,
     pub host: Host,
     paused_until: Mutex<Instant>,
+    kernel: Arc<Caches>,
+    job_delay: Arc<Mutex<Duration>>,
     jobs: mpsc::UnboundedSender<Job>,
     tasks: Mutex<Vec<AbortHandle>>,
 }
@@ -31,12 +33,16 @@ impl Machine {
             cluster: cluster.clone(),
             host,
             paused_until: Instant::now().into(),
+            kernel: kernel.clone(),
+            job_delay: Arc::default(),
             jobs,
             tasks: Mutex::default(),
         });
+        let job_delay = machine.job_delay.clone();
         machine.spawn(async move {
             while let Some(job) = queued.recv().await {
-                sleep(cluster.up_to(3)).await;
+                let delay = *lock(&job_delay) + cluster.up_to(3);
+                sleep(delay).await;
                 job(&*kernel);
             }
         });
@@ -45,6 +51,14 @@ impl Machine {
 
     pub fn pause(&self, time: Duration) {
         *lock(&self.paused_until) = Instant::now() + time;
+    }
+
+    pub fn was_paused_since(&self, time: Instant) -> bool {
+        time < *lock(&self.paused_until)
+    }
+
+    pub fn delay_jobs(&self, time: Duration) {
+        *lock(&self.job_delay) = time;
     }
 
     /// Polls a future only while the process is not paused.
@@ -102,6 +116,14 @@ impl brickfs_mount::Host for Machine {
     fn schedule(&self, _: Lane, job: Job) {
         // A job that the end of the history leaves over must not be dropped under the mount's lock.
         self.jobs.send(job).unwrap_or_else(std::mem::forget);
+    }
+
+    fn can_drop_attributes(&self) -> bool {
+        true
+    }
+
+    fn drop_attributes(&self, ino: u64) -> bool {
+        lock(&self.kernel.attributes).revoke(ino)
     }
 
     fn is_killed(&self, _pid: u32) -> bool {

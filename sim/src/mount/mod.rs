@@ -6,13 +6,16 @@
 //!                 └── notifications ◀── `machine`: clock, threads, pauses
 //! ```
 
+mod attributes;
 mod connection;
 mod kernel;
 mod machine;
 mod restart;
+mod threads;
 
 pub use kernel::File;
 pub use restart::Keeper;
+pub use threads::WakeUp;
 
 use crate::cluster::Cluster;
 use crate::network::Host;
@@ -85,6 +88,11 @@ impl Mount {
     /// Whether it has answered a change that the servers have not.
     pub fn has_backlog(&self) -> bool {
         self.fs.counts().into_iter().any(|(table, count)| table == "backlog" && count > 0)
+    }
+
+    /// Keeps the threads that notify the kernel from running for this long after each new job.
+    pub fn delay_notifications(&self, time: Duration) {
+        self.machine.delay_jobs(time);
     }
 
     /// SIGSTOP: for this long only the kernel's caches answer.

@@ -15,6 +15,7 @@ mod file_handles;
 mod full_volumes;
 mod image_heals;
 mod inheritance;
+mod kernel_attributes;
 mod leases;
 mod leases_in_moves;
 mod lost_transactions;

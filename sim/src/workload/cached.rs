@@ -158,7 +158,7 @@ impl Subject<'_> {
                 mount.look_up((self.dir, "0")).await?;
                 mount.read_file(self.file, libc::O_RDONLY, 512).await?.len()
             }
-            Kind::Data => mount.stat(self.file).await?.size as usize,
+            Kind::Data => self.size(mount).await? as usize,
             Kind::Xattr => match mount.get_xattr(self.file, XATTR).await {
                 Err(Errno::ENODATA) => 0,
                 value => value?.len(),
@@ -170,11 +170,20 @@ impl Subject<'_> {
         }))
     }
 
+    /// The smallest of a few sizes in a row. The kernel caches only attributes that it gets repeatedly.
+    async fn size(&self, mount: &Mount) -> Result<u64, Errno> {
+        let mut size = u64::MAX;
+        for _ in 0..=self.cluster.below(5) {
+            size = size.min(mount.stat(self.file).await?.size);
+        }
+        Ok(size)
+    }
+
     /// The stat fetches the lease for the next read. It also shows if this one was ahead of the mount's cache.
     async fn read_first_byte(&self, mount: &Mount) -> Result<usize, Errno> {
         let version =
             mount.read_file(self.file, libc::O_RDONLY | libc::O_DIRECT, 1).await?.first().copied().unwrap_or(0);
-        let size = mount.stat(self.file).await?.size;
+        let size = self.size(mount).await?;
         if mount.staleness.is_zero() && size < u64::from(version) {
             self.fail(format!("the coherent mount goes back in time: it shows version {size} after reading {version}"));
         }

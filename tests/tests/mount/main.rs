@@ -16,6 +16,7 @@ mod gateways;
 mod gluster_fstab;
 mod helper_conventions;
 mod inode_numbers;
+mod kernel_attributes;
 mod kernel_caches;
 mod lease_sessions;
 mod leases_in_rebalances;

@@ -1,0 +1,128 @@
+//! Lets the kernel of a coherent mount cache attributes under a lease, and takes them back (PROTOCOL 33).
+//!
+//! Names get no timeout, so every component of a path is looked up, and that reply carries attributes. They only have to
+//! last until the kernel has checked the permissions, which saves the request that would follow each lookup.
+//!
+//! ```text
+//!            a reply repeats settled attributes            a recall, an own change, a tick, the limit
+//!  (none) ────────────────────────────────────▶ granted ──────────────────────────────────────────────▶ (none)
+//!                                                  │ the same, but the kernel lacks the inode             ▲
+//!                                                  └─────────▶ missed ────────────────────────────────────┘
+//!                                                                 the inode appears or is forgotten
+//! ```
+//!
+//! A timeout starts when its caller wakes up, so waiting for its end is not enough. Each of these events invalidates all
+//! granted inodes, before anyone can learn of the event. That costs at most one system call for each reply with a timeout,
+//! and needs no knowledge of what a change affects.
+
+use super::State;
+use crate::consistency::Consistency;
+use crate::kernel::{Lane, NO_PAGES, Told};
+use brickfs_client::mistakes::Mistake;
+use brickfs_common::attr::{Kind, without_suidgid};
+use brickfs_common::ids::SetId;
+use brickfs_common::leases::TERM;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Two ticks of the coarsest kernel clock.
+const TIMEOUT: Duration = Duration::from_millis(20);
+/// The rest of the term has to include the mount's next tick. A term is renewed when half of it is left.
+const TERM_LEFT_MIN: Duration = Duration::from_millis(400);
+/// Most granted inodes. They are invalidated under the mount's lock.
+const GRANTED_MAX: usize = 256;
+
+/// See the module.
+pub struct Timeouts {
+    is_on: bool,
+    /// The inodes that have had a timeout since their last invalidation, with the sets of their leases.
+    granted: BTreeMap<u64, SetId>,
+    /// Granted inodes that the kernel has evicted, and when that was noticed. The caller of a lookup may be about to create
+    /// one again, with its timeout, so no recall is acknowledged meanwhile.
+    missed: BTreeMap<u64, (SetId, Instant)>,
+    /// `Cache::last_own_change` at the last check.
+    own_change: u64,
+}
+
+impl Timeouts {
+    pub fn new(consistency: Consistency) -> Timeouts {
+        let is_on = consistency == Consistency::Coherent;
+        Timeouts { is_on, granted: BTreeMap::new(), missed: BTreeMap::new(), own_change: 0 }
+    }
+}
+
+impl State {
+    /// For how long the kernel may cache the attributes that a thread gets for a lookup or a stat.
+    pub fn attribute_timeout(&mut self, thread: u32, told: &Told) -> Duration {
+        if self.timeouts.is_on && self.host.can_drop_attributes() && self.grant_timeout(thread, told) {
+            TIMEOUT
+        } else {
+            told.ttl
+        }
+    }
+
+    fn grant_timeout(&mut self, thread: u32, Told { ino, attr, .. }: &Told) -> bool {
+        // A lookup of another name could create a hard link's inode again after its invalidation.
+        let is_plain = attr.kind == Kind::Directory || attr.nlink == 1 && without_suidgid(attr.perm).is_none();
+        let is_idle = self.changes.backlog_len() == 0 && !self.changes.is_busy(*ino);
+        let now = self.awake_now();
+        let lease = self.tables.cache_view().lease_on(attr, now).filter(|_| is_plain && is_idle);
+        let Some(inode) = self.tables.inodes().get_mut(*ino) else { return false };
+        let Some((lease, set)) = lease else {
+            inode.settled.forget();
+            return false;
+        };
+        let is_settled = inode.settled.repeats(thread, lease, attr) || Mistake::TrustsFirstReply.is_planted();
+        if !is_settled || !self.tables.cache_view().is_running(set, now + TERM_LEFT_MIN) {
+            return false;
+        }
+        if self.timeouts.granted.len() >= GRANTED_MAX {
+            self.revoke_timeouts();
+        }
+        self.timeouts.granted.insert(*ino, set);
+        true
+    }
+
+    /// The time, after the terms have ended if the machine was suspended.
+    fn awake_now(&mut self) -> Instant {
+        let now = self.now();
+        self.tables.cache().note_sleep(self.host.time_suspended(), now);
+        now
+    }
+
+    /// Revokes the timeouts if this mount has begun, queued or finished a change.
+    pub(super) fn revoke_after_own_change(&mut self) {
+        let last = self.tables.cache_view().last_own_change();
+        if std::mem::replace(&mut self.timeouts.own_change, last) != last || self.changes.backlog_len() > 0 {
+            self.revoke_timeouts();
+        }
+    }
+
+    /// Invalidates the attributes of all granted inodes. It has to precede the end of their terms in the cache.
+    pub(super) fn revoke_timeouts(&mut self) {
+        if self.timeouts.granted.is_empty() && self.timeouts.missed.is_empty() {
+            return;
+        }
+        let (now, mut inodes) = (self.awake_now(), std::mem::take(&mut self.timeouts.missed));
+        // After a restart the kernel's count of lookups may be below ours, and then the inode is never forgotten.
+        inodes.retain(|_, (_, since)| now < *since + TERM);
+        inodes.extend(std::mem::take(&mut self.timeouts.granted).into_iter().map(|(ino, set)| (ino, (set, now))));
+        inodes.retain(|ino, (set, _)| self.misses_inode(*ino, *set));
+        self.backend.hold_acknowledgements(!inodes.is_empty() && !Mistake::IgnoresMissedInode.is_planted());
+        self.timeouts.missed = inodes;
+    }
+
+    /// Invalidates an inode's attributes. Returns whether that has to be repeated.
+    fn misses_inode(&self, ino: u64, set: SetId) -> bool {
+        // After the term, another mount's change may have returned. An invalidation would then discard the reply that shows it.
+        let is_late = !self.tables.cache_view().is_running(set, self.now());
+        if is_late && !Mistake::InvalidatesAfterTerm.is_planted() || self.tables.object(ino).is_none() {
+            return false;
+        }
+        if Mistake::AcknowledgesBeforeInvalidating.is_planted() {
+            self.host.schedule(Lane::Invalidations, Box::new(move |kernel| kernel.drop_pages(ino, NO_PAGES)));
+            return false;
+        }
+        !self.host.drop_attributes(ino)
+    }
+}
