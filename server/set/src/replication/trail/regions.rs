@@ -17,9 +17,10 @@ use brickfs_store::limit::Limit;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// The smallest region.
-pub const REGION_BYTES: Limit<u64> = Limit { real: 1 << 20, small: 512 };
-const DOUBLINGS_MAX: u32 = 40;
+/// The smallest region. After a power loss, the checksum ledger reads regions of this size anyway.
+pub const REGION_BYTES: Limit<u64> = Limit { real: 16 << 20, small: 512 };
+/// The largest region has 2^60 bytes, so that its size cannot overflow.
+const DOUBLINGS_MAX: u32 = 60 - REGION_BYTES.real.ilog2();
 /// The time in each generation (5 s) for commits that larger regions would have avoided.
 const BUDGET_MS: Limit<u64> = Limit { real: 100, small: 10 };
 /// So many such commits do not count after a pause. On a slow disk, a few scattered writes would otherwise cover a whole image.
