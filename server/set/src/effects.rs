@@ -98,7 +98,7 @@ impl SetEngine {
         let asker = change.asker();
         let effect = self.log_change(change)?;
         let Err(Failure { step, error, .. }) = self.apply(&effect, &[], Origin::Here) else {
-            self.count_unflushed();
+            self.count_applied(&effect.steps);
             self.replicate(&effect, None)?;
             return Ok(effect);
         };

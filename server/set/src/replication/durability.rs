@@ -6,6 +6,7 @@ use super::replies::{self, Confirmation};
 use super::shard::{Shard, ShardState};
 use super::{Replica, Replicas as _, single};
 use crate::{Retry, SetEngine, Stop};
+use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
@@ -116,7 +117,7 @@ pub async fn sync_names(shard: &impl Shard, set: SetId) -> Result<(), Stop> {
 /// Syncs an object for a request to the set `own`. It also syncs the names of the changed sets that the shard leads, because
 /// those above the object, and a directory's entries, may be on any of them. The caller sees to the `unflushed_homes` of other shards.
 ///
-/// Replicas always sync their logs too, and a single brick if it `needs_log`.
+/// Replicas always sync their logs too, and a single brick if it `needs_log`. A directory that is synced already needs no commit.
 pub fn fsync<S: Shard>(
     shard: &S,
     own: SetId,
@@ -129,16 +130,25 @@ pub fn fsync<S: Shard>(
         return single::fsync(shard, state, fsync, needs_log);
     }
     // A former primary would find nothing to flush.
-    state.set(own)?;
+    let (engine, gfid) = (state.set(own)?, fsync.object.gfid);
+    let is_directory = engine.store.meta(&gfid).is_ok_and(|meta| meta.kind == Kind::Directory);
+    let is_synced = |engine: &SetEngine| is_directory && engine.replication.has_synced_directory(&gfid);
+    // It would know of no changes either, so even that answer needs the lease. The confirmation covers no effect.
+    let unchanged = is_synced(engine).then(|| SetSync {
+        set: own,
+        life: engine.life(),
+        applied: 0,
+        confirmation: replies::confirm(engine),
+    });
     let concerned = state.bricks().filter_map(|engine| {
         let is_concerned = engine.replica()?.leads && (engine.id == own || engine.replication.has_unsynced_names());
-        is_concerned.then_some((engine.id, engine.life(), engine.replication.applied))
+        (is_concerned && !is_synced(engine)).then_some((engine.id, engine.life(), engine.replication.applied))
     });
     let syncs = concerned.collect::<Vec<_>>().into_iter().map(|(set, life, applied)| {
         let object = if set == own { fsync.object } else { root_of(set) };
         SetSync { set, life, applied, confirmation: begin(shard, state, set, Some(object)) }
     });
-    Ok(Pending::Running(Box::pin(end_fsync(shard.clone(), own, syncs.collect()))))
+    Ok(Pending::Running(Box::pin(end_fsync(shard.clone(), own, syncs.chain(unchanged).collect()))))
 }
 
 /// One set's part of an fsync.

@@ -3,6 +3,7 @@
 use super::Replica;
 use super::actions::note_at_mark;
 use super::capacity::check_xattr;
+use super::directory_changes::DirectoryChanges;
 use super::disks::DiskWatch;
 use super::failure::Failures;
 use super::overwrites::overwritten;
@@ -43,6 +44,7 @@ pub struct Replication {
     /// For how many of them a sync has made the names and attributes durable on all in-sync bricks. `None` before the first,
     /// because an earlier process may have left unsynced changes.
     pub(super) names_synced: Option<u64>,
+    directory_changes: DirectoryChanges,
     /// Identifies the last power loss that has affected the brick's state. 0 if there was none.
     loss: u64,
     /// For each other set, the copies of its directories that were made here since it was last flushed.
@@ -57,6 +59,11 @@ pub struct Replication {
 impl Replication {
     pub(super) fn has_unsynced_names(&self) -> bool {
         self.names_synced != Some(self.applied)
+    }
+
+    /// Whether a sync has covered the entries, the attributes and the ancestors of a directory.
+    pub(super) fn has_synced_directory(&self, directory: &Gfid) -> bool {
+        self.names_synced >= Some(self.directory_changes.last_of(directory))
     }
 
     /// Notes the success of a sync that began after so many effects.
@@ -197,7 +204,13 @@ impl SetEngine {
 
     /// Counts a change that the fsync of any object may depend on.
     pub fn count_unflushed(&mut self) {
+        self.count_applied(&[]);
+    }
+
+    /// Counts an effect with these steps.
+    pub(crate) fn count_applied(&mut self, steps: &[Step]) {
         self.replication.applied += 1;
+        self.replication.directory_changes.note(self.replication.applied, steps);
     }
 }
 

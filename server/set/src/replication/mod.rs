@@ -12,7 +12,7 @@
 //! | `shard`, `surroundings` | the traits through which replication reaches its owner and its peers |
 //! | `engine`, `rules`, `replies` | the brick's role, the way of an effect, and when a reply may leave |
 //! | `driver`, `actions` | the inputs and the outputs of the state machine |
-//! | `durability`, `single`, `flush`, `syncs` | flushes and syncs |
+//! | `durability`, `single`, `flush`, `syncs`, `directory_changes` | flushes and syncs |
 //! | `failure`, `disks`, `status` | failed and full disks, and what is reported about them |
 //! | `pacing` | slows writers down to the slowest disk |
 //! | `heal`, `catch_up`, `key_listing` | catching up |
@@ -30,6 +30,7 @@ pub mod compare;
 pub mod comparison;
 pub mod conflicts;
 mod differing;
+mod directory_changes;
 mod disk_check;
 pub mod disks;
 pub mod driver;
