@@ -53,4 +53,5 @@ pub mod tellers;
 pub mod tree;
 pub mod wire;
 pub mod workers;
+pub mod write_cache;
 pub mod writer;

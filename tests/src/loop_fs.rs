@@ -2,6 +2,7 @@
 
 use crate::at::At as _;
 use crate::run::run;
+use crate::write_cache::WriteCache;
 use rustix::mount::UnmountFlags;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
@@ -45,7 +46,20 @@ impl LoopFs {
 
     /// The same with its image and its mount point at these paths.
     pub fn make_in(image: PathBuf, point: PathBuf, kind: Kind, size_mib: u64) -> anyhow::Result<LoopFs> {
-        File::create(&image).and_then(|file| file.set_len(size_mib << 20)).at(&image)?;
+        LoopFs::format(&image, kind, size_mib)?;
+        LoopFs::attach(&image, point, kind)
+    }
+
+    /// Like `make`, on a device that also loses what it has not flushed. It needs FUSE.
+    pub fn make_with_cache(dir: &Path, name: &str, kind: Kind, size_mib: u64) -> anyhow::Result<(LoopFs, WriteCache)> {
+        let image = dir.join(format!("{name}.img"));
+        LoopFs::format(&image, kind, size_mib)?;
+        let cache = WriteCache::over(&image)?;
+        Ok((LoopFs::attach(&image, dir.join(name), kind)?, cache))
+    }
+
+    fn format(image: &Path, kind: Kind, size_mib: u64) -> anyhow::Result<()> {
+        File::create(image).and_then(|file| file.set_len(size_mib << 20)).at(image)?;
         let mut mkfs = match kind {
             Kind::Ext4 | Kind::Ext4Blocks | Kind::Ext4FastCommit | Kind::Ext4NoJournal => Command::new("mkfs.ext4"),
             Kind::Xfs => Command::new("mkfs.xfs"),
@@ -58,10 +72,12 @@ impl LoopFs {
             Kind::Ext4NoJournal => mkfs.args(["-q", "-F", "-O", "^has_journal"]),
             Kind::Xfs | Kind::Btrfs => mkfs.args(["-q", "-f"]),
         };
-        mkfs.arg(&image).env("PATH", sbin_path());
-        run(&mut mkfs)?.ok()?;
+        run(mkfs.arg(image).env("PATH", sbin_path()))?.ok().map(drop)
+    }
+
+    fn attach(image: &Path, point: PathBuf, kind: Kind) -> anyhow::Result<LoopFs> {
         let mut losetup = Command::new("losetup");
-        let device = run(losetup.args(["--find", "--show"]).arg(&image).env("PATH", sbin_path()))?.ok()?;
+        let device = run(losetup.args(["--find", "--show"]).arg(image).env("PATH", sbin_path()))?.ok()?;
         fs::create_dir_all(&point).at(&point)?;
         let fs = LoopFs { device: device.trim().to_owned(), point, kind };
         fs.mount()?;
@@ -86,6 +102,11 @@ impl LoopFs {
     /// How many reads and writes the device has not finished.
     pub fn in_flight(&self) -> anyhow::Result<(u64, u64)> {
         Ok((self.statistic("inflight", 0)?, self.statistic("inflight", 1)?))
+    }
+
+    /// How many write requests the device has finished.
+    pub fn writes(&self) -> anyhow::Result<u64> {
+        self.statistic("stat", 4)
     }
 
     /// How much has been written to the device.

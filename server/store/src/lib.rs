@@ -30,6 +30,7 @@ mod requirements;
 #[cfg(any(test, feature = "simulated"))]
 pub mod sim;
 pub mod sled_db;
+mod tail;
 pub mod unreadable;
 pub mod usage;
 pub mod walker;

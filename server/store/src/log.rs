@@ -4,13 +4,18 @@
 //!
 //! Segment: 32 bytes of header (magic, version, generation), then records of
 //! (length u32, crc32c u32, postcard bytes); a zero length ends the segment.
+//!
+//! The newest synced records may be only in the attributes of the file `tail` (see `crate::tail`). Opening the log moves them
+//! into their segment.
 
 use crate::fs::{self, File};
+use crate::tail::{self, Carried, Tail};
 use anyhow::Context as _;
 use brickfs_common::errno::Errno;
 use brickfs_records::effect::Effect;
 use rustix::fs::OFlags;
-use std::path::Path;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -25,6 +30,17 @@ pub(crate) const STAMP_OFFSET: u64 = 16;
 pub const RECORD_MAX_BYTES: u64 = 512 << 10;
 /// The rest of a segment is only read if its end mark is not within this many bytes.
 const FIRST_READ_BYTES: usize = 256 << 10;
+/// The empty file whose attributes hold the tail.
+const TAIL: &str = "tail";
+
+/// What a commit needs of the log.
+pub(crate) struct LogFiles {
+    /// The older one first.
+    pub segments: [Arc<File>; 2],
+    pub tail: Arc<Tail>,
+    /// The file `tail`. Without it, every commit writes the segments.
+    pub holder: Option<Arc<File>>,
+}
 
 /// The open effect log of one brick.
 pub struct EffectLog {
@@ -33,6 +49,10 @@ pub struct EffectLog {
     generation: u64,
     end: u64,
     buffer: Vec<u8>,
+    tail: Arc<Tail>,
+    /// Where `start_tail` creates the holder. `None` once it has tried.
+    holder_path: Option<PathBuf>,
+    holder: Option<Arc<File>>,
     make_room: Box<dyn Fn() -> bool + Send + Sync>,
     /// What the current segment began with is on the disk, or nobody has to rely on it.
     is_head_flushed: Arc<AtomicBool>,
@@ -71,7 +91,7 @@ impl EffectLog {
         EffectLog::open_with(dir, OFlags::RDWR)
     }
 
-    /// The same with this access mode.
+    /// The same with this access mode. `RDONLY` is for sealed images, which have no tail.
     pub fn open_with(dir: &Path, access: OFlags) -> anyhow::Result<(EffectLog, Vec<Effect>)> {
         let open = |name: &str| {
             File::open_with(dir.join(name), access)
@@ -90,6 +110,10 @@ impl EffectLog {
             );
             *generation = u64::from_le_bytes(head[8..16].try_into().expect("eight bytes"));
         }
+        if access != OFlags::RDONLY {
+            take_over_tail(dir, &segments, generations)
+                .with_context(|| format!("cannot recover the effect log from {}", dir.join(TAIL).display()))?;
+        }
         let current = usize::from(generations[1] > generations[0]);
         let mut effects = Vec::new();
         read_records(&segments[1 - current], &mut effects).context("cannot read the effect log")?;
@@ -104,6 +128,9 @@ impl EffectLog {
                 generation,
                 end,
                 buffer,
+                tail: Arc::default(),
+                holder_path: Some(dir.join(TAIL)),
+                holder: None,
                 make_room: Box::new(|| false),
                 is_head_flushed,
                 has_failed,
@@ -117,6 +144,20 @@ impl EffectLog {
     /// A write that fails with ENOSPC is repeated as long as `make_room` frees some space.
     pub fn on_full_disk(&mut self, make_room: impl Fn() -> bool + Send + Sync + 'static) {
         self.make_room = Box::new(make_room);
+    }
+
+    /// Lets commits use a tail, which releases before 0.5.0 would overlook. Only the first call counts.
+    pub(crate) fn start_tail(&mut self) {
+        let Some(path) = self.holder_path.take() else { return };
+        match File::open_with(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL) {
+            Ok(holder) => self.holder = Some(Arc::new(holder)),
+            Err(error) => {
+                tracing::info!(
+                    "syncs are slower until the brick opens again: cannot create {}: {error}",
+                    path.display()
+                );
+            }
+        }
     }
 
     fn write(&self, segment: usize, bytes: &[u8], offset: u64) -> Result<(), Errno> {
@@ -168,6 +209,10 @@ impl EffectLog {
         [1 - self.current, self.current].map(|segment| self.segments[segment].clone())
     }
 
+    pub(crate) fn files(&self) -> LogFiles {
+        LogFiles { segments: self.segments(), tail: self.tail.clone(), holder: self.holder.clone() }
+    }
+
     /// Whether the current segment has no room for one more record of any size.
     pub fn is_full(&self) -> bool {
         #[cfg(any(test, feature = "simulated"))]
@@ -192,8 +237,8 @@ impl EffectLog {
         let next = 1 - self.current;
         // The end mark first: a crash before the header leaves the old generation with no records.
         self.write(next, &[0u8; 8], HEADER_BYTES)?;
+        self.write(next, &header(self.generation + 1), 0)?;
         self.generation += 1;
-        self.write(next, &header(self.generation), 0)?;
         self.current = next;
         self.end = HEADER_BYTES;
         for (index, effect) in kept.iter().enumerate() {
@@ -233,6 +278,7 @@ impl EffectLog {
             return Err(Errno::EFBIG);
         }
         self.write(self.current, &buffer, self.end)?;
+        self.tail.note_append(self.generation, self.end, &buffer[..length as usize + 8]);
         self.end += u64::from(length) + 8;
         #[cfg(any(test, feature = "simulated"))]
         if crate::sim::switch::is_on() {
@@ -242,6 +288,39 @@ impl EffectLog {
         self.buffer = buffer;
         Ok(())
     }
+}
+
+/// Makes the last process's tail durable in its segment, and then deletes it. After a crash at any point, this can run again.
+///
+/// Even an empty holder is deleted, because a commit that has outlived its closed brick may still change it.
+fn take_over_tail(dir: &Path, segments: &[Arc<File>; 2], generations: [u64; 2]) -> std::io::Result<()> {
+    let carried = match File::open(dir.join(TAIL)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        holder => tail::read(&holder?)?,
+    };
+    let Some(carried) = carried else { return fs::remove_file(dir.join(TAIL)) };
+    // After a rotation, the tail belongs to the older segment until the next commit.
+    if let Some(index) = generations.iter().position(|generation| *generation == carried.generation) {
+        complete_segment(&segments[index], &carried)?;
+    }
+    fs::remove_file(dir.join(TAIL))?;
+    File::open(dir)?.sync_all()
+}
+
+fn complete_segment(segment: &File, carried: &Carried) -> std::io::Result<()> {
+    if read_records(segment, &mut Vec::new())? < carried.offset {
+        // The segment is damaged before the tail, or a rotation has begun to reuse it.
+        return Ok(());
+    }
+    let mut found = vec![0; carried.bytes.len()];
+    segment.read_exact_at(&mut found, carried.offset)?;
+    // After a kill the page cache has these bytes, and later records that must stay.
+    if found != carried.bytes {
+        segment.write_all_at(&[0; 8], carried.end())?;
+    }
+    // Equal bytes are written too, because a failed sync leaves pages in the cache that the disk does not have.
+    segment.write_all_at(&carried.bytes, carried.offset)?;
+    segment.sync_data()
 }
 
 /// Reads the records of a segment into `effects`; answers the offset behind the last good one.

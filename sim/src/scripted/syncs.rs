@@ -89,3 +89,56 @@ fn a_set_that_does_not_sync_its_names_is_noticed() {
     let tamper: Tamper = |call| matches!(call, PeerCall::SyncNames).then_some(PeerReply::Done);
     assert!(!keeps_synced_entries(volume(3, 2), Some(tamper)));
 }
+
+/// Whether the fsync of a synced directory asks the backup for a commit after a change. The change gets the directory and
+/// another one, each with the entry "file".
+fn needs_commit_after(change: fn(ObjectRef, ObjectRef) -> Fop) -> bool {
+    play(volume(1, 2), |stage| {
+        let [dir, other] = [(stage.mkdir((ROOT, "above")), "dir"), (ROOT, "other")].map(|entry| stage.mkdir(entry));
+        _ = [dir, other].map(|parent| stage.create((parent, "file")));
+        stage.run(fsync(dir));
+        stage.run(change(dir, other));
+        stage.create((other, "later"));
+        let question = stage.hold(body!(Replica(_, Message::ToMember(_, ToMember::Sync { .. }))));
+        let sync = stage.start(fsync(dir));
+        let needs_commit = sync.waits();
+        // A skipped commit must not count for the directory that has changed.
+        let second = start_waiting(stage, fsync(other));
+        stage.release(question);
+        assert_eq!([sync, second].map(|sync| stage.errno(&sync)), [None; 2]);
+        blackout(stage);
+        (0..stage.cluster.nodes.len()).for_each(|node| stage.boot(node));
+        assert!(stage.find((other, "later")).is_ok());
+        needs_commit
+    })
+}
+
+#[test]
+fn only_new_files_in_other_directories_let_a_synced_directory_skip_its_commit() {
+    assert!(!needs_commit_after(|_, other| create((other, "new"))));
+    assert!(needs_commit_after(|dir, _| create((dir, "new"))));
+    assert!(needs_commit_after(|dir, _| unlink((dir, "file"))));
+    assert!(needs_commit_after(|dir, other| rename((other, "file"), (dir, "new"))));
+    assert!(needs_commit_after(|_, _| rename((ROOT, "above"), (ROOT, "moved"))));
+}
+
+#[test]
+fn a_restart_recovers_the_records_that_only_the_tail_of_the_log_has() {
+    play(volume(1, 2), |stage| {
+        let file = stage.create(stage.name(ROOT, 0));
+        stage.until(|| (0..2).all(|node| brickfs_store::fs::exists(tail_path(node)).unwrap()));
+        (0..3).for_each(|offset| _ = stage.run(write_sync(file, offset, b"x")));
+        let writes = |node: usize| {
+            let log = stage.cluster.nodes[node].disks.lock().log(SetId(0));
+            log.iter().filter(|effect| matches!(effect.steps[..], [Step::Write { .. }])).count()
+        };
+        blackout(stage);
+        assert!(writes(0) < 3 && writes(1) < 3, "the simulated syncs do not use the tail");
+        (0..stage.cluster.nodes.len()).for_each(|node| stage.boot(node));
+        assert_eq!((stage.read(file), [0, 1].map(writes)), (b"xxx".to_vec(), [3; 2]));
+    });
+}
+
+fn tail_path(node: usize) -> std::path::PathBuf {
+    crate::disk::brick_path(node, 0).join(".brickfs/log/tail")
+}

@@ -4,6 +4,7 @@ mod copied_bricks;
 mod crashes;
 mod damaged_bricks;
 mod disk_errors;
+mod log_tails;
 mod node_power_loss;
 mod power_loss;
 mod renames;

@@ -3,14 +3,15 @@
 use anyhow::{Context as _, bail, ensure};
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case, say};
-use brickfs_tests::copies::Copies;
+use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{BTRFS, BTRFS_SHUTDOWN, LOOP_MOUNT, Need};
+use brickfs_tests::scrub::Scrub;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::ops::RangeInclusive;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::time::Duration;
@@ -45,18 +46,18 @@ fn must_cost(
     disks: &[LoopFs; 3],
     what: &str,
     counter: fn(&LoopFs) -> anyhow::Result<u64>,
-    expected: RangeInclusive<u64>,
+    expected: impl Fn(Kind) -> RangeInclusive<u64>,
     mut work: impl FnMut(usize) -> anyhow::Result<()>,
 ) -> anyhow::Result<usize> {
     let read = || disks.iter().map(counter).collect::<anyhow::Result<Vec<u64>>>();
-    let mut seen = Vec::new();
+    let (expected, mut seen) = (disks.each_ref().map(|disk| expected(disk.kind())), Vec::new());
     for round in 0..ROUNDS_MAX {
         let before = read()?;
         work(round)?;
         let after = read()?;
         let costs = [0, 1, 2].map(|disk: usize| after[disk] - before[disk]);
         seen.push(costs);
-        if costs.iter().all(|cost| expected.contains(cost)) {
+        if costs.iter().zip(&expected).all(|(cost, expected)| expected.contains(cost)) {
             say(&format!("{what} on XFS, ext4 and btrfs: {seen:?}"));
             return Ok(round + 1);
         }
@@ -71,21 +72,22 @@ struct Delay {
 }
 
 impl Delay {
-    fn start(volume: &Copies, node: usize, file: &Path, calls: &str, time: &str) -> anyhow::Result<Delay> {
+    fn start(volume: &Copies, node: usize, files: &[PathBuf], calls: &str, time: &str) -> anyhow::Result<Delay> {
         let (pid, output) = (volume.nodes.process(node)?.pid(), volume.dir.join(format!("strace-{node}")));
         let mut strace = Command::new("strace");
         strace.args(format!("-f -p {pid} -e trace={calls} -e inject={calls}:delay_enter={time}").split(' '));
         // The node may have opened the file by another of its names.
         let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-        let wanted = inode(file).context("the file is not on the brick")?;
-        for descriptor in
-            fs::read_dir(format!("/proc/{pid}/fd"))?.flatten().filter(|it| inode(&it.path()) == Some(wanted))
-        {
+        let wanted = Vec::from_iter(files.iter().filter_map(|file| inode(file)));
+        ensure!(!wanted.is_empty(), "the file is not on the brick");
+        let is_wanted = |path: &Path| inode(path).is_some_and(|it| wanted.contains(&it));
+        for descriptor in fs::read_dir(format!("/proc/{pid}/fd"))?.flatten().filter(|it| is_wanted(&it.path())) {
             if let Ok(name) = fs::read_link(descriptor.path()) {
                 strace.arg("-P").arg(name);
             }
         }
-        let delay = Delay { strace: strace.arg("-P").arg(file).stderr(File::create(&output)?).spawn()?, output };
+        strace.args(files.iter().flat_map(|file| [Path::new("-P"), file]));
+        let delay = Delay { strace: strace.stderr(File::create(&output)?).spawn()?, output };
         delay.wait_for(&["attached"]).map(|()| delay)
     }
 
@@ -102,9 +104,51 @@ impl Drop for Delay {
     }
 }
 
-/// Delays calls on one file of each brick of set 0.
-fn delay(volume: &Copies, file: &str, calls: &str, time: &str) -> anyhow::Result<Vec<Delay>> {
-    volume.members(0).iter().map(|(node, brick)| Delay::start(volume, *node, &brick.join(file), calls, time)).collect()
+/// Delays calls on some files of each brick of set 0.
+fn delay(volume: &Copies, files: &[&str], calls: &str, time: &str) -> anyhow::Result<Vec<Delay>> {
+    let start = |(node, brick): &(usize, PathBuf)| {
+        let paths = files.iter().map(|file| brick.join(file)).filter(|path| path.exists());
+        Delay::start(volume, *node, &Vec::from_iter(paths), calls, time)
+    };
+    volume.members(0).iter().map(start).collect()
+}
+
+/// Waits until the journals of XFS and ext4 carry the tails of the logs.
+fn wait_for_tails(volume: &Copies) -> anyhow::Result<()> {
+    let has_tail = |(_, brick): &(usize, PathBuf)| brick.join(".brickfs/log/tail").exists();
+    eventually("the logs have tails", PATIENCE, || volume.members(0)[..2].iter().all(has_tail))
+}
+
+#[test]
+fn a_sync_writes_only_its_data_and_the_journal() {
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| {
+        let (volume, disks) = start(case, 1, 3)?;
+        let mount = volume.mount(1, "m")?;
+        wait_for_tails(&volume)?;
+        Scrub::new(volume.nodes.socket(1), VOLUME).wait_covered()?;
+        let (file, dir) = (create(&mount.path().join("file"), &MAIL)?, mount.path().join("dir"));
+        file.sync_all().and_then(|()| fs::create_dir(&dir))?;
+        // ext4 writes the block that ends a commit separately. btrfs has no journal.
+        let journal_and = |data: u64| {
+            move |kind: Kind| match kind {
+                Kind::Xfs => data + 1..=data + 1,
+                Kind::Ext4 => data + 2..=data + 2,
+                _ => 1..=u64::MAX,
+            }
+        };
+        must_cost(&disks, "writes for an overwrite", LoopFs::writes, journal_and(1), |round| {
+            Ok(file.write_all_at(&[round as u8; 4096], 0).and_then(|()| file.sync_data())?)
+        })?;
+        let sync_new_file_in = |parent: &Path, round: usize| {
+            File::create_new(parent.join(round.to_string()))?;
+            File::open(&dir)?.sync_all().at(&dir)
+        };
+        must_cost(&disks, "writes for a new name", LoopFs::writes, journal_and(0), |it| sync_new_file_in(&dir, it))?;
+        let elsewhere = |round| sync_new_file_in(mount.path(), round);
+        must_cost(&disks, "writes for an unchanged directory", LoopFs::writes, |_| 0..=0, elsewhere)?;
+        drop(file);
+        mount.unmount()
+    });
 }
 
 #[test]
@@ -113,18 +157,26 @@ fn a_sync_takes_one_commit_and_eight_concurrent_ones_share_their_flushes() {
         let (volume, disks) = start(case, 1, 3)?;
         let mount = volume.mount(1, "m")?;
         // Commits in memory are too short to overlap.
-        let slow_commits = delay(&volume, ".brickfs/log/0", "fsync", "400ms")?;
+        wait_for_tails(&volume)?;
+        // A commit syncs the holder of the log's tail, or the log itself.
+        let slow_commits = delay(&volume, &[".brickfs/log/0", ".brickfs/log/tail"], "fsync", "400ms")?;
         // Separate commits take 16. The first sync and a late one may each have their own.
-        must_cost(&disks, "flushes for eight syncs", LoopFs::flushes, 2..=6, |round| {
-            let files = (0..8).map(|number| create(&mount.path().join(format!("{round}-{number}")), &MAIL));
-            let files = files.collect::<anyhow::Result<Vec<File>>>()?;
-            std::thread::scope(|scope| {
-                let syncs: Vec<_> = files.iter().map(|file| scope.spawn(|| file.sync_all())).collect();
-                syncs.into_iter().try_for_each(|sync| Ok(sync.join().ok().context("a thread has panicked")??))
-            })
-        })?;
+        must_cost(
+            &disks,
+            "flushes for eight syncs",
+            LoopFs::flushes,
+            |_| 2..=6,
+            |round| {
+                let files = (0..8).map(|number| create(&mount.path().join(format!("{round}-{number}")), &MAIL));
+                let files = files.collect::<anyhow::Result<Vec<File>>>()?;
+                std::thread::scope(|scope| {
+                    let syncs: Vec<_> = files.iter().map(|file| scope.spawn(|| file.sync_all())).collect();
+                    syncs.into_iter().try_for_each(|sync| Ok(sync.join().ok().context("a thread has panicked")??))
+                })
+            },
+        )?;
         drop(slow_commits);
-        must_cost(&disks, "flushes for a mail", LoopFs::flushes, 4..=4, |round| deliver(mount.path(), round))?;
+        must_cost(&disks, "flushes for a mail", LoopFs::flushes, |_| 4..=4, |round| deliver(mount.path(), round))?;
         mount.unmount()
     });
 }
@@ -136,7 +188,7 @@ fn small_syncs_finish_while_a_large_one_is_held_up() {
         let mount = volume.mount(1, "m")?;
         let path = mount.path().join("large");
         fs::write(&path, vec![1; 4 << 20]).at(&path)?;
-        let held = delay(&volume, "large", "sync_file_range,fsync", "600s")?;
+        let held = delay(&volume, &["large"], "sync_file_range,fsync", "600s")?;
         let large = std::thread::spawn(move || File::open(path)?.sync_all());
         held.iter().try_for_each(|node| node.wait_for(&[", 0, 0, SYNC_FILE_RANGE_WAIT_BEFORE", "fsync("]))?;
         (0..10).try_for_each(|number| deliver(mount.path(), number))?;
@@ -163,14 +215,22 @@ fn deliver_on_three_sets(case: &Case, replicas: usize) -> anyhow::Result<()> {
         fs::create_dir(&dir)?;
         deliver(&dir, 0)
     };
-    let rounds = must_cost(&disks, "bytes for a mail", LoopFs::written_bytes, 0..=(4 << 20), |round| {
-        disks.iter().try_for_each(|disk| File::create_new(disk.path().join(round.to_string()))?.write_all(&foreign))?;
-        // A rename between sets would start barriers every second, which flush their file systems.
-        let dir = mount.path().join(round.to_string());
-        fs::create_dir(&dir)?;
-        create(&dir.join("mail-0"), &MAIL)?.sync_all()?;
-        File::open(&dir)?.sync_all().at(&dir)
-    })?;
+    let rounds = must_cost(
+        &disks,
+        "bytes for a mail",
+        LoopFs::written_bytes,
+        |_| 0..=(4 << 20),
+        |round| {
+            disks
+                .iter()
+                .try_for_each(|disk| File::create_new(disk.path().join(round.to_string()))?.write_all(&foreign))?;
+            // A rename between sets would start barriers every second, which flush their file systems.
+            let dir = mount.path().join(round.to_string());
+            fs::create_dir(&dir)?;
+            create(&dir.join("mail-0"), &MAIL)?.sync_all()?;
+            File::open(&dir)?.sync_all().at(&dir)
+        },
+    )?;
     // Enough to be likely to reach each set.
     let mails = rounds + 10;
     (rounds..mails).try_for_each(deliver_to_new)?;
@@ -219,7 +279,7 @@ fn must_fsync(case: &Case, kind: Kind, path: &str) -> anyhow::Result<()> {
     let _disk = LoopFs::make(&dir, "disk-1", kind, 512)?;
     let volume = Copies::start_in(dir, 1, 1)?;
     let mount = volume.mount(1, "m")?;
-    let traced = delay(&volume, path, "fsync", "1ms")?;
+    let traced = delay(&volume, &[path], "fsync", "1ms")?;
     create(&mount.path().join("file"), &MAIL)?.sync_all()?;
     traced.into_iter().try_for_each(|node| node.wait_for(&["fsync("]))?;
     mount.unmount()

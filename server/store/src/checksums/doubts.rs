@@ -16,6 +16,7 @@ use super::pieces::{ALL, PIECE_BYTES, POISON, Sum, UNKNOWN, ZEROS, only, pieces_
 use super::recent::{Item, Record};
 use super::{Mode, sums};
 use crate::fs::File;
+use crate::tail::Tail;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
@@ -294,7 +295,7 @@ impl Checksums {
     }
 
     /// The files of the log that have to be durable with synced data. Only replicas rely on that.
-    pub(crate) fn log_files(&self) -> Vec<Arc<File>> {
+    pub(crate) fn log_files(&self) -> Vec<(Arc<File>, Arc<Tail>)> {
         let files = self.with(|ledger| ledger.header.state.doubts.has_replicas.then(|| ledger.recent.files()));
         files.flatten().unwrap_or_default()
     }

@@ -3,12 +3,14 @@
 //!
 //! A record precedes its change, and a replica's sync makes both durable. So a kill loses no record, and a power loss only
 //! those of unsynced changes. Each checkpoint begins a new *segment*, and deletes the earlier ones when it ends.
+//! The newest synced records may be only in the attributes of their segment (`crate::tail`).
 
 use super::candidates::Candidates;
 use super::directory::{Directory, SEAL_BYTES};
 use super::pieces::Sum;
 use crate::fs::File;
 use crate::limit::Limit;
+use crate::tail::{self, Tail};
 use brickfs_common::errno::Errno;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
@@ -65,6 +67,7 @@ struct Segment {
     number: u64,
     /// It is created with the first record.
     file: Option<Arc<File>>,
+    tail: Arc<Tail>,
     length: u64,
     /// The length of the records that it has taken over from earlier segments.
     carried: u64,
@@ -94,9 +97,8 @@ impl Recent {
     pub fn read_into(&self, first: u64, candidates: &mut Candidates) -> bool {
         let mut total = 0;
         for number in self.inherited.range(first..) {
-            let Some(Ok(bytes)) = (total < READ_BYTES_MAX).then(|| self.dir.read(&name_of(*number))) else {
-                return false;
-            };
+            let read = || tail::read_with_tail(&self.dir.open(&name_of(*number), OFlags::RDONLY).ok()?).ok();
+            let Some(bytes) = (total < READ_BYTES_MAX).then(read).flatten() else { return false };
             let mut rest = &bytes[..];
             while let Some(body) = self.dir.unseal(PREFIX, rest) {
                 let Ok(record) = postcard::from_bytes(body) else { return false };
@@ -115,7 +117,7 @@ impl Recent {
     }
 
     fn write(&mut self, mut bytes: Vec<u8>) -> Result<(), Errno> {
-        let Segment { number, file, length, .. } = &mut self.current;
+        let Segment { number, file, tail, length, .. } = &mut self.current;
         let file = match file {
             Some(file) => file,
             None => file.insert(self.dir.open(&name_of(*number), OFlags::WRONLY | OFlags::CREATE)?.into()),
@@ -125,6 +127,7 @@ impl Recent {
             bytes.resize((end.next_multiple_of(GROWTH_BYTES.get()) - *length) as usize, 0);
         }
         file.write_all_at(&bytes, *length)?;
+        tail.note_append(*number, *length, &bytes[..(end - *length) as usize]);
         *length = end;
         Ok(())
     }
@@ -147,9 +150,9 @@ impl Recent {
         self.previous.iter().chain([&self.current]).any(|segment| segment.has_gap)
     }
 
-    /// The files that a sync has to include.
-    pub fn files(&self) -> Vec<Arc<File>> {
-        self.previous.iter().chain([&self.current]).filter_map(|segment| segment.file.clone()).collect()
+    /// The files that a sync has to include. Each holds its own tail.
+    pub fn files(&self) -> Vec<(Arc<File>, Arc<Tail>)> {
+        self.previous.iter().chain([&self.current]).filter_map(|it| Some((it.file.clone()?, it.tail.clone()))).collect()
     }
 
     /// Begins a segment with the candidates that are still needed. After a failed checkpoint, that has been done already.

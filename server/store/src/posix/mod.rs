@@ -261,7 +261,7 @@ impl PosixStore {
             upgrade_8: upgrade::Upgrade::new(has_cluster_8(path)),
             upgrade_9: upgrade::Upgrade::new(has_cluster_9(path)),
             disk,
-            syncing: syncing::Syncing::of(&root, device, disk_error)?,
+            syncing: syncing::Syncing::of(&root, device, disk_error, is_sealed)?,
             writeback: Writeback::default(),
             probe: None,
             block_bytes: fs::fstatfs(&root).map_err(errno)?.f_bsize as u64,

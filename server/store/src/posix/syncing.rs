@@ -14,6 +14,9 @@
 //! | btrfs | a transaction commit, and an fsync of the log | yes, because its extents may be recorded later |
 //! | others | a flush of the file system | if the file system is unknown |
 //!
+//! Where the journal covers the files, it also carries the new bytes of the logs (`crate::tail`). Most commits then sync the
+//! tail's holder instead of the log, and write no page of their own.
+//!
 //! | How Linux can hide a failed write-back | Remedy |
 //! |---|---|
 //! | It reports the error once for each descriptor. | Syncs of one descriptor take turns, and `DiskError` keeps the error. |
@@ -33,8 +36,10 @@ use crate::files::{Flush, SYNC_OBJECTS_MAX};
 use crate::format::DOT_DIR;
 use crate::fs::{self, File};
 use crate::images::btrfs;
+use crate::log::LogFiles;
 #[cfg(feature = "simulated")]
 use crate::sim::mistakes::Mistake;
+use crate::tail::Tail;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -56,6 +61,7 @@ pub(super) struct Syncing {
     keeps_order: bool,
     /// A commit leaves nothing of a written-back file to its own fsync.
     commit_covers_files: bool,
+    is_sealed: bool,
     trusts_syncfs: bool,
     syncfs_misses_data_errors: bool,
     flush_needs_commit: bool,
@@ -85,16 +91,8 @@ struct SyncCalls {
 }
 
 impl SyncCalls {
-    fn checksum_log(&self) -> Vec<Arc<File>> {
+    fn checksum_log(&self) -> Vec<(Arc<File>, Arc<Tail>)> {
         self.checksums.get().map(Checksums::log_files).unwrap_or_default()
-    }
-
-    /// Makes a commit cover the checksums of the synced data too.
-    fn with_checksum_log(&self, commit: impl FnOnce() -> Result<(), Errno>) -> Result<(), Errno> {
-        let files = self.checksum_log();
-        files.iter().try_for_each(|file| fs::finish_writeback(file)).map_err(errno)?;
-        commit()?;
-        files.iter().filter(|_| self.is_btrfs).try_for_each(|file| fs::fsync(file)).map_err(errno)
     }
 
     fn next_flush(&self) -> u64 {
@@ -121,11 +119,11 @@ impl SyncCalls {
     }
 
     /// Hands the files' data to the device, without flushing its cache.
-    fn write_back(&self, files: &[Arc<File>], log: &File) -> Result<(), Errno> {
+    fn write_back(&self, files: &[Arc<File>], log: &LogFiles) -> Result<(), Errno> {
         if !files.is_empty() && self.commits.is_idle() {
             // This saves a lone sync one wait for the device. Concurrent ones would write the log's last page again and again.
-            fs::start_writeback(log);
-            self.checksum_log().iter().for_each(|file| fs::start_writeback(file));
+            let logs = std::iter::once((log.segments[1].clone(), log.tail.clone())).chain(self.checksum_log());
+            logs.filter(|(_, tail)| tail.needs_pages()).for_each(|(file, _)| fs::start_writeback(&file));
         }
         files.iter().skip(1).for_each(|file| fs::start_writeback(file));
         files.iter().try_for_each(|file| self.on_file(file, fs::finish_writeback))
@@ -133,18 +131,40 @@ impl SyncCalls {
 
     /// Waits for the commit with this number. It covers both segments of the log, because the callers that share it may have
     /// asked before and after a rotation.
-    fn commit(&self, number: u64, log: &[Arc<File>; 2]) -> Result<(), Errno> {
-        let commit = || if self.is_btrfs { commit_btrfs(log) } else { self.commit_journal(log).map_err(errno) };
-        let commit = || self.stamp.get().map_or_else(commit, |stamp| lock(stamp).around(&log[1], commit));
-        self.commits.join(number, || _ = self.on_log(|| self.with_checksum_log(commit)));
+    fn commit(&self, number: u64, log: &LogFiles) -> Result<(), Errno> {
+        self.commits.join(number, || {
+            let checksum_log = self.checksum_log();
+            let committed = self.on_log(|| self.commit_logs(log, &checksum_log));
+            if let (Ok(()), Some(holder)) = (committed, &log.holder) {
+                log.tail.end_commit(holder);
+                checksum_log.iter().for_each(|(file, tail)| tail.end_commit(file));
+            }
+        });
         self.error.record(Ok(()))
     }
 
-    fn commit_journal(&self, [older, current]: &[Arc<File>; 2]) -> rustix::io::Result<()> {
+    /// A commit covers the checksums of the synced data too.
+    fn commit_logs(&self, log: &LogFiles, checksum_log: &[(Arc<File>, Arc<Tail>)]) -> Result<(), Errno> {
+        for (file, tail) in checksum_log {
+            if log.holder.is_none() || !tail.begin_commit(file) {
+                fs::finish_writeback(file).map_err(errno)?;
+            }
+        }
+        let segments = &log.segments;
+        let commit = || if self.is_btrfs { commit_btrfs(segments) } else { self.commit_journal(log).map_err(errno) };
+        self.stamp.get().map_or_else(commit, |stamp| lock(stamp).around(&segments[1], commit))?;
+        checksum_log.iter().filter(|_| self.is_btrfs).try_for_each(|(file, _)| fs::fsync(file)).map_err(errno)
+    }
+
+    fn commit_journal(&self, log: &LogFiles) -> rustix::io::Result<()> {
+        let [older, current] = &log.segments;
+        let synced = match &log.holder {
+            Some(holder) if log.tail.begin_commit(holder) => holder,
+            Some(_) | None => fs::finish_writeback(older).map(|()| current)?,
+        };
         let now = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW };
-        fs::finish_writeback(older)?;
-        fs::futimens(current, &Timestamps { last_access: now, last_modification: now })?;
-        fs::fsync(current)?;
+        fs::futimens(synced, &Timestamps { last_access: now, last_modification: now })?;
+        fs::fsync(synced)?;
         if self.fast_commit_counts.as_deref().is_some_and(may_commit_fast) { fs::fsync(&self.root) } else { Ok(()) }
     }
 }
@@ -162,7 +182,7 @@ fn commit_btrfs(log: &[Arc<File>; 2]) -> Result<(), Errno> {
 }
 
 impl Syncing {
-    pub(super) fn of(root: &File, device: u64, error: DiskError) -> Result<Syncing, Errno> {
+    pub(super) fn of(root: &File, device: u64, error: DiskError, is_sealed: bool) -> Result<Syncing, Errno> {
         let fs_type = fs::fstatfs(root).map_err(errno)?.f_type;
         let (keeps_order, trusts_syncfs) = match fs_type {
             libc::XFS_SUPER_MAGIC | libc::TMPFS_MAGIC => (true, true),
@@ -191,6 +211,7 @@ impl Syncing {
         Ok(Syncing {
             keeps_order,
             commit_covers_files: keeps_order && (root.as_linux().is_err() || covers_files()),
+            is_sealed,
             trusts_syncfs,
             syncfs_misses_data_errors: is_older(&fs::kernel_release(root), (5, 8)),
             flush_needs_commit: !calls.is_btrfs || is_older(&fs::kernel_release(root), (5, 17)),
@@ -204,6 +225,11 @@ impl Syncing {
     /// with a journal, but not on btrfs, whose log tree takes the one file alone.
     pub fn fsync_commits_all_names(&self) -> bool {
         self.keeps_order
+    }
+
+    /// Whether the journal may carry the tails of the logs. A sealed image must not change.
+    pub(super) fn may_use_tails(&self) -> bool {
+        self.commit_covers_files && !self.is_sealed
     }
 
     /// Includes the ledger's log of recent checksums in all commits.
@@ -280,13 +306,17 @@ fn journal_covers_files(table: &[u8], device: u64) -> bool {
 pub fn flusher(store: &PosixStore) -> Flush {
     let Syncing { calls, syncfs_misses_data_errors, flush_needs_commit, .. } = &store.syncing;
     let files = if *syncfs_misses_data_errors { store.files.all() } else { Vec::new() };
-    let (calls, log) = (calls.clone(), flush_needs_commit.then(|| store.log.segments()));
+    let (calls, log) = (calls.clone(), flush_needs_commit.then(|| store.log.files()));
     let writeback = store.writeback.clone();
     Box::new(move || {
         writeback.drain();
         calls.flush()?;
         files.iter().try_for_each(|file| calls.on_file(file, fs::finish_writeback))?;
-        log.map_or(Ok(()), |log| calls.commit(calls.commits.upcoming(), &log))
+        let Some(log) = log else { return Ok(()) };
+        // The pages have just been written, so this empties the tails at no cost. A closed brick then has no pieces.
+        log.tail.require_pages();
+        calls.checksum_log().iter().for_each(|(_, tail)| tail.require_pages());
+        calls.commit(calls.commits.upcoming(), &log)
     })
 }
 
@@ -316,7 +346,7 @@ pub fn syncer(store: &mut PosixStore, objects: &[Gfid]) -> Flush {
         return flush_and_fsync(store, objects);
     }
     let Some((gfids, files)) = open_to_sync(store, objects) else { return flusher(store) };
-    let (calls, flush, log) = (store.syncing.calls.clone(), flusher_for(store, &gfids), store.log.segments());
+    let (calls, flush, log) = (store.syncing.calls.clone(), flusher_for(store, &gfids), store.log.files());
     let needs_fsync = !store.syncing.commit_covers_files;
     // A directory has no data, so any commit from now on will do. Work without objects commits up to the time when it runs.
     let is_ready = files.is_empty() && !objects.is_empty();
@@ -325,7 +355,7 @@ pub fn syncer(store: &mut PosixStore, objects: &[Gfid]) -> Flush {
     let commit = is_ready.then(|| calls.commits.upcoming());
     Box::new(move || {
         flush()?;
-        calls.write_back(&files, &log[1])?;
+        calls.write_back(&files, &log)?;
         calls.commit(commit.unwrap_or_else(|| calls.commits.upcoming()), &log)?;
         files.iter().filter(|_| needs_fsync).try_for_each(|file| calls.on_file(file, fs::fsync))
     })

@@ -48,6 +48,19 @@ fn rot_beside_a_write_is_refused_after_any_number_of_power_losses() {
 }
 
 #[test]
+fn each_synced_write_is_verified_after_a_power_loss() {
+    for count in [2, 5, 30] {
+        let mut brick = replica(0);
+        for byte in 2..2 + count {
+            brick.write(FILE, 0, &[byte]).unwrap();
+            brick.fsync();
+        }
+        brick.lose_power(|_| 0);
+        assert_eq!(brick.read(FILE, 0, 1), Ok(vec![1 + count]));
+    }
+}
+
+#[test]
 fn rot_is_refused_in_a_file_whose_whole_table_had_an_intent() {
     let mut brick = Brick::new(0).in_epoch(1).with_small_files(4);
     brick.rot(0);

@@ -221,7 +221,8 @@ impl Disks {
         self.begin(process, dir, 1)?;
         let (number, now, device) = (self.inodes.len(), self.now, self.inodes[dir].device);
         let attrs = Attrs { mode, atime: now, mtime: now, ctime: now, ..Attrs::default() };
-        let is_log = self.bricks.values().any(|brick| self.find(brick.root, b".brickfs/log") == Ok(dir));
+        let is_log = matches!(name, b"0" | b"1")
+            && self.bricks.values().any(|brick| self.find(brick.root, b".brickfs/log") == Ok(dir));
         self.inodes.push(Inode { device, born: now, attrs, log: is_log.then_some(dir), ..Inode::default() });
         if !name.is_empty() {
             self.set_entry((dir, name), Some(number));
