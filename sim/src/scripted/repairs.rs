@@ -83,6 +83,22 @@ fn a_write_during_the_repair_of_the_primary_is_kept() {
 }
 
 #[test]
+fn a_read_succeeds_if_its_piece_is_damaged_again_just_after_the_repair() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        corrupt(stage, 0, file, 5, FlippedByte);
+        let stores = stage
+            .hold(body!(Replica(_, Message::ToMember(_, ToMember::Repair { content, .. })) if content.len() > 4096));
+        let reading = start_waiting(stage, read(file, 0, 9));
+        assert!(stage.stored_data(0, 0, file) == GOOD);
+        corrupt(stage, 0, file, 6, FlippedByte);
+        assert_eq!(stage.checksums_on(0, 0).verify(&file.gfid, 0..4096).unwrap().len(), 1);
+        stage.release(stores);
+        assert_eq!(stage.errno(&reading), None);
+    });
+}
+
+#[test]
 fn a_late_repair_of_a_backup_does_not_undo_a_write() {
     play(checksummed(2), |stage| {
         let file = make_file(stage);

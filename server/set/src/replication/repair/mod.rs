@@ -30,14 +30,14 @@ use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::volume_spec::has_checksums;
 use brickfs_replication::catch_up::PIECE_BYTES as CHUNK_BYTES;
 use brickfs_replication::key::{Key, overlap};
-use brickfs_store::checksums::{Checksums, DAMAGED};
+use brickfs_store::checksums::{Checksums, DAMAGED, pieces_of};
 use brickfs_store::files::DataFile;
 use bytes::Bytes;
 use choice::{Choice, Piece};
 pub(super) use pieces::answer;
 use pieces::{Mtimes, Step};
 pub use schedule::is_settling;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -51,6 +51,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// likely to be starting after the same outage.
 const ABSENT_PATIENCE: Duration = Duration::from_secs(60);
 const ABSENT_PAUSE: Duration = Duration::from_millis(500);
+/// How often a chunk is repaired again for one request, because it was damaged anew.
+const REPEATS_MAX: usize = 3;
 /// Most chunks of a set that are repaired at once.
 const UNDER_WAY_MAX: usize = 16;
 
@@ -78,6 +80,8 @@ pub struct Found {
     pub damaged: Vec<BrickId>,
     /// Those that had only good ones.
     intact: Vec<BrickId>,
+    /// The numbers of the pieces that were good on the primary, or have been repaired there.
+    readable: BTreeSet<u64>,
     /// The primary could not write the good data.
     is_unstored: bool,
     /// See `Choice::awaits_absent`.
@@ -142,12 +146,19 @@ pub async fn make_readable(shard: &impl Shard, set: SetId, gfid: Gfid, range: Ra
     let checksums = shard.lock().set(set)?.disk().checksums().clone();
     let within = |other: Range<u64>| other.start.max(range.start)..other.end.min(range.end);
     for chunk in chunks_of(gfid, range.clone()) {
-        let is_damaged = || checksums.is_damaged(&gfid, within(range_of(chunk)));
+        let wanted = within(range_of(chunk));
+        let is_damaged = || checksums.is_damaged(&gfid, wanted.clone());
         if !is_damaged() {
             continue;
         }
-        let mut found = repair_chunk(shard, set, chunk).await?;
-        while found.awaits_absent && is_damaged() && wait_for_absent(shard, set).await {
+        let (mut found, mut repeats) = (repair_chunk(shard, set, chunk).await?, 0);
+        while is_damaged() {
+            // A mark on a piece that the repair has left readable is new damage, which no replica has been asked about.
+            if repeats < REPEATS_MAX && pieces_of(&wanted).all(|piece| found.readable.contains(&piece)) {
+                repeats += 1;
+            } else if !found.awaits_absent || !wait_for_absent(shard, set).await {
+                break;
+            }
             found = repair_chunk(shard, set, chunk).await?;
         }
         if is_damaged() {
@@ -272,9 +283,11 @@ async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration)
     let those =
         |fits: fn(&[Piece]) -> bool| copies.iter().filter(|(_, it)| fits(it)).map(|(brick, _)| *brick).collect();
     let Choice { runs, unverified, awaits_absent } = choice::choose(range_of(chunk).start, &copies, has_asked_all);
+    let own = pieces_of(&range_of(chunk)).zip(&copies.first()?.1);
     let mut found = Found {
         damaged: those(|copy| copy.iter().any(Piece::needs_repair)),
         intact: those(|copy| copy.iter().all(|piece| matches!(piece, Piece::Good { .. }))),
+        readable: own.filter(|(_, piece)| matches!(piece, Piece::Good { .. })).map(|(number, _)| number).collect(),
         is_unstored: false,
         awaits_absent,
     };
@@ -295,5 +308,8 @@ async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration)
         Query::send(engine, (&keys, &step.topic(chunk)?), store, receive)?
     };
     found.is_unstored = !query.wait(shard, set, answers, waited).await?[0].1;
+    if !found.is_unstored {
+        found.readable.extend(runs.iter().flat_map(|(range, _)| pieces_of(range)));
+    }
     Some(found)
 }
