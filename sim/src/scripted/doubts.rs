@@ -141,3 +141,35 @@ fn a_copy_of_an_unconfirmed_piece_takes_the_place_of_its_lost_original() {
         stage.run(write(file, 0, &GOOD));
     });
 }
+
+#[test]
+fn a_copy_of_an_unconfirmed_piece_still_takes_its_place_after_partial_writes() {
+    for (is_written_before_heal, is_rotten) in [(false, false), (true, false), (false, true), (true, true)] {
+        play(Scenario { nodes: 3, ..checksummed(2) }, |stage| {
+            let file = make_file(stage);
+            let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+            stage.kill(1);
+            rot_before_outage(stage, file, 0, 0..1);
+            stage.restart(0);
+            if is_written_before_heal {
+                stage.run(write(file, 20, b"old"));
+            }
+            stage.replace_brick(0, 1, 2);
+            stage.until(|| stage.in_sync(0).contains(&2));
+            stage.until_caught(repairs);
+            stage.run(write(file, 30, b"new"));
+            if is_rotten {
+                corrupt(stage, 2, file, 50, FlippedByte);
+            }
+            stage.run(write(file, 40, b"newer"));
+            let unconfirmed = stage.stored_data(0, 0, file);
+            corrupt(stage, 0, file, 5, BadSector);
+            stage.discard(repairs);
+            match is_rotten {
+                true => assert_eq!(stage.call(read(file, 0, 9)).err(), Some(Errno::EIO)),
+                false => assert!(stage.read(file) == unconfirmed),
+            }
+            stage.run(write(file, 0, &GOOD));
+        });
+    }
+}

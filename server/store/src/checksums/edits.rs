@@ -5,6 +5,7 @@
 
 use super::bad_blocks::BadBlock;
 use super::doubts::{CHANGED, provisional};
+use super::exchange::is_intact_copy;
 use super::ledger::{Ledger, Verdict, hash_piece, read_piece};
 use super::pieces::{ALL, PIECE, PIECE_BYTES, POISON, Sum, UNKNOWN, length_in, only, pieces_of, sum_of};
 use super::received::written_sums;
@@ -336,7 +337,13 @@ fn prepare_edge(
         verdict => verdict,
     };
     if matches!(verdict, Verdict::Damaged | Verdict::Unconfirmed) {
+        let was_copy = verdict == Verdict::Damaged && is_intact_copy(ledger, gfid, piece, &before);
         patches::note(ledger, (gfid, piece), edit.changed(size), before, &edited)?;
+        // There may be no room for a patch, or the patch may begin before the copy was made.
+        if was_copy && !is_intact_copy(ledger, gfid, piece, &edited) {
+            ledger.note_copy(gfid, piece, Some(after));
+            ledger.header.save()?;
+        }
     }
     let is_served = verdict.is_served();
     let is_in_doubt = !is_served && !ledger.candidates_of(gfid, piece)?.is_empty();

@@ -185,15 +185,22 @@ fn inspect(ledger: &mut Ledger, gfid: &Gfid, file: &File, piece: u64) -> Result<
     };
     let (data, newest) = (data.unwrap_or_default(), ledger.candidates_of(gfid, piece)?.pop());
     let is_unchanged = verdict != Verdict::Provisional && newest.is_some_and(|it| !cancels_earlier(&it));
-    let copy_of = ledger.header.state.doubts.copies.get(&(gfid.0, piece)).copied();
     Ok(Inspected {
         sum: if verdict == Verdict::Provisional { Some(sum_of(&data)) } else { ledger.right_sum(gfid, piece)? },
         unchanged_since: ledger.epochs.doubts.filter(|_| is_unchanged),
         is_in_doubt: newest.is_some(),
-        is_copy: verdict == Verdict::Damaged && !data.is_empty() && copy_of == Some(sum_of(&data)),
+        is_copy: verdict == Verdict::Damaged && is_intact_copy(ledger, gfid, piece, &data),
         verdict,
         data,
     })
+}
+
+/// Whether a marked piece with this content is a copy of an unconfirmed one, and differs from that only by later changes.
+pub(super) fn is_intact_copy(ledger: &Ledger, gfid: &Gfid, piece: u64, content: &[u8]) -> bool {
+    let state = &ledger.header.state;
+    let Some(&copied) = state.doubts.copies.get(&(gfid.0, piece)).filter(|_| !content.is_empty()) else { return false };
+    let found = sum_of(content);
+    found == copied || state.patches.get(gfid, piece, content).is_some_and(|patch| patch.leads(copied, found))
 }
 
 fn announce(ledger: &mut Ledger, gfid: &Gfid, piece: u64, received: &Received) -> Result<(), Errno> {

@@ -75,6 +75,13 @@ impl Undo {
 pub struct Patches(BTreeMap<([u8; 16], u64), (Undo, [Sum; 2])>);
 
 impl Patches {
+    /// See `Checksums::patch`.
+    pub fn get(&self, gfid: &Gfid, piece: u64, current: &[u8]) -> Option<Patch> {
+        let (undo, sums) = self.0.get(&(gfid.0, piece)).cloned()?;
+        let undo = undo.fit_to(sums, current)?;
+        Some(Patch { current: undo.details.written.clone(), undo })
+    }
+
     /// Forgets the changes of a piece, or takes those that come with another replica's bytes.
     pub fn replace(&mut self, gfid: &Gfid, piece: u64, patch: Option<&Patch>) {
         self.0.remove(&(gfid.0, piece));
@@ -134,6 +141,12 @@ impl Patch {
             piece.get_mut(range.clone())?.copy_from_slice(source.get(range)?);
         }
         Some(piece)
+    }
+
+    /// Whether these changes, and nothing else, have turned a piece with the checksum `from` into one with `to`.
+    pub(super) fn leads(&self, from: Sum, to: Sum) -> bool {
+        let original = &self.undo.original;
+        sum_of(original) == from && self.apply_unchecked(original).is_some_and(|changed| sum_of(&changed) == to)
     }
 
     /// Whether any byte has changed since the damage.
@@ -239,9 +252,6 @@ impl Checksums {
     /// The changes of the damaged piece at an offset, if they are known.
     /// `current` is its content, which is empty if the disk cannot read it.
     pub fn patch(&self, gfid: &Gfid, offset: u64, current: &[u8]) -> Option<Patch> {
-        let piece = offset / PIECE_BYTES;
-        let (undo, sums) = self.with(|ledger| ledger.header.state.patches.0.get(&(gfid.0, piece)).cloned())??;
-        let undo = undo.fit_to(sums, current)?;
-        Some(Patch { current: undo.details.written.clone(), undo })
+        self.with(|ledger| ledger.header.state.patches.get(gfid, offset / PIECE_BYTES, current))?
     }
 }
