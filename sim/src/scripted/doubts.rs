@@ -105,6 +105,51 @@ fn a_snapshot_waits_until_unconfirmed_pieces_are_settled() {
     });
 }
 
+/// Node 1 misses a write, and its heal marks the piece because that is unconfirmed on node 0. Then a snapshot is requested.
+/// Returns the rule that prevents the repair.
+fn snapshot_with_mark_in_doubt(stage: &Stage) -> Rule {
+    let file = make_file(stage);
+    let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+    stage.kill(1);
+    stage.run(write_sync(file, 0, b"new"));
+    rot_before_outage(stage, file, 0, 0..1);
+    stage.boot(0);
+    stage.run(read(file, 4096, 9));
+    stage.boot(1);
+    stage.until(|| stage.in_sync(0).len() == 2);
+    assert_eq!(stage.checksums_on(1, 0).damaged(), [(file.gfid, 0..4096)]);
+    ask_for_snapshot(stage, true);
+    repairs
+}
+
+fn has_image(stage: &Stage, node: usize) -> bool {
+    !stage.cluster.nodes[node].disks.lock().images(SetId(0)).is_empty()
+}
+
+#[test]
+fn a_replica_begins_no_image_before_it_has_tried_to_repair_its_marks_in_doubt() {
+    play(checksummed(2), |stage| {
+        let repairs = snapshot_with_mark_in_doubt(stage);
+        stage.sleep(1_500);
+        assert!(!has_image(stage, 1));
+        stage.until_caught(repairs);
+        stage.discard(repairs);
+        assert_eq!(failure(stage), None);
+    });
+}
+
+#[test]
+fn an_image_does_not_report_a_mark_in_doubt_as_damage() {
+    play(checksummed(2), |stage| {
+        let repairs = snapshot_with_mark_in_doubt(stage);
+        stage.until(|| has_image(stage, 1));
+        stage.sleep(1_000);
+        assert_eq!(crate::disk::take_marks(), []);
+        stage.discard(repairs);
+        assert_eq!(failure(stage), None);
+    });
+}
+
 #[test]
 fn rot_on_all_replicas_is_not_accepted_while_an_incoming_brick_is_away() {
     play(Scenario { nodes: 3, ..checksummed(2) }, |stage| {

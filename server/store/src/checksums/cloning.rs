@@ -5,7 +5,7 @@
 //! An unfinished clone is thrown away after a crash, so these changes need no intents.
 
 use super::ledger::{Ledger, hash_piece};
-use super::pieces::{PIECE_BYTES, POISON, Sum, UNKNOWN, pieces_of};
+use super::pieces::{PIECE_BYTES, POISON, Sum, UNKNOWN, bytes_of, pieces_of};
 use super::{Checksums, Slot, objects, sums};
 use crate::fs::{self, File};
 use crate::posix::errno;
@@ -58,7 +58,11 @@ impl Checksums {
             self.run(|ledger| store_run(ledger, (gfid, to), at..run_end, run))?;
             let marked = source.with(|ledger| ledger.header.state.marks.within(gfid, at..run_end));
             for pieces in marked.into_iter().flatten() {
-                self.with(|ledger| ledger.mark(gfid, pieces));
+                match source.covers(gfid, bytes_of(&pieces)) {
+                    true => self.with(|ledger| ledger.mark(gfid, pieces)),
+                    // A piece in doubt is refused too, but it does not count as found damage.
+                    false => self.with(|ledger| _ = ledger.header.state.marks.insert(gfid, pieces)),
+                };
             }
             at = run_end;
         }

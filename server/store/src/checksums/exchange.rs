@@ -123,6 +123,20 @@ impl Checksums {
         self.with(|ledger| ledger.unconfirmed.files().next().is_some()) == Some(true)
     }
 
+    /// Whether any marked piece is in doubt, as after a heal from an unconfirmed one. It need not be damaged.
+    pub fn has_marks_in_doubt(&self) -> bool {
+        let search = |Ledger { header, rows, .. }: &mut Ledger| {
+            for gfid in header.state.marks.files() {
+                let Some(row) = rows.get(&gfid)? else { continue };
+                if header.state.marks.within(&gfid, ALL).into_iter().any(|it| row.doubted.within(it).next().is_some()) {
+                    return Ok(true);
+                }
+            }
+            Ok(false)
+        };
+        self.run(search) == Ok(Some(true))
+    }
+
     /// Whether a file has a piece that is marked although it is right, which the next repair will find.
     pub fn has_provisional(&self, gfid: &Gfid) -> bool {
         let listed = self.with(|ledger| ledger.unconfirmed.within(gfid, ALL)).unwrap_or_default();
