@@ -103,7 +103,14 @@ impl Node {
         let top = super::disk::brick_path(self.index, 0).with_file_name(".");
         self.disks.as_operator(|| {
             for (brick, _) in brickfs_store::fs::read_dir(top).unwrap().flatten() {
-                brickfs_store::fs::remove_tree(brick.join(".brickfs/trail")).ok();
+                let trail = brick.join(".brickfs/trail");
+                // Another power loss can undo a part of this. It must not leave the marker of a trail that lacks files.
+                for (path, _) in brickfs_store::fs::read_dir(trail.clone()).into_iter().flatten().flatten() {
+                    if path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"complete-")) {
+                        brickfs_store::fs::remove_file(path).unwrap();
+                    }
+                }
+                brickfs_store::fs::remove_tree(trail).ok();
             }
         });
     }

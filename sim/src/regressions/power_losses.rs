@@ -146,3 +146,25 @@ fn the_removal_of_a_copy_is_finished_again_after_its_parent_was_removed() {
         })
     });
 }
+
+#[test]
+fn a_power_loss_during_the_removal_of_a_trail_does_not_leave_the_rest_marked_as_complete() {
+    each_in_turn(|changes| {
+        play(volume(1, 2), |stage| {
+            let (node, trail) = (&stage.cluster.nodes[0], crate::disk::brick_path(0, 0).join(".brickfs/trail"));
+            let list = || -> Vec<_> {
+                let entries = || brickfs_store::fs::read_dir(trail.clone()).into_iter().flatten().flatten();
+                node.disks.as_operator(|| entries().map(|(path, _)| path.display().to_string()).collect())
+            };
+            stage.create((ROOT, "file"));
+            stage.lose_power(0, Kept::Everything);
+            let whole = list();
+            assert!(whole.len() > 1);
+            node.remove_trails();
+            let has_lost = stage.lose_power(0, Kept::Part { changes, data: false });
+            let rest = list();
+            assert!(rest == whole || !rest.iter().any(|path| path.contains("complete-")), "{rest:?}");
+            has_lost
+        })
+    });
+}
