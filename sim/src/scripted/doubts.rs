@@ -151,6 +151,24 @@ fn an_image_does_not_report_a_mark_in_doubt_as_damage() {
 }
 
 #[test]
+fn an_image_is_made_again_if_a_repair_settles_a_piece_that_it_has_copied() {
+    play(checksummed(2), |stage| {
+        let repairs = snapshot_with_mark_in_doubt(stage);
+        stage.until(|| has_image(stage, 1));
+        stage.until_caught(repairs);
+        stage.settle();
+        stage.discard(repairs);
+        assert_eq!(failure(stage), None);
+        let (file, number) = (stage.find((ROOT, "f")).unwrap(), stage.cluster.manager.volume().snapshots.all[0].number);
+        for node in 0..2 {
+            let (live, disks) = (stage.stored_data(node, 0, file), stage.cluster.nodes[node].disks.lock());
+            let inode = disks.image(file.home, number).unwrap().inodes[&file.gfid].number;
+            assert!(disks.content(inode).read(0, usize::MAX) == live, "node {node}");
+        }
+    });
+}
+
+#[test]
 fn rot_on_all_replicas_is_not_accepted_while_an_incoming_brick_is_away() {
     play(Scenario { nodes: 3, ..checksummed(2) }, |stage| {
         let file = make_file(stage);

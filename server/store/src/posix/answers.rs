@@ -104,6 +104,8 @@ impl WritableStore for PosixStore {
 
     fn repair_data(&mut self, gfid: &Gfid, range: std::ops::Range<u64>, data: &[u8]) -> Result<u64, Errno> {
         self.expect_repair(gfid);
+        // Other images can repair the damage in an image, but they need not have the version that a piece in doubt expects.
+        self.repairs += u64::from(!self.checksums.covers(gfid, range.clone()));
         copies::repair_data(self, gfid, range, data)
     }
 
