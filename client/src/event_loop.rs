@@ -13,8 +13,8 @@
 //!
 //! A wait for a lock may last for ever, so after a while it no longer keeps the loop owned. If no thread has run the loop for
 //! 2 ms then, the session's thread does, until it has served another call. The same holds while the session has cache leases,
-//! because other mounts wait for its answer to a recall. That thread also runs a free loop a few times a second, for ticks,
-//! news and the end of a connection.
+//! because other mounts wait for its answer to a recall, and during its first handshake. That thread also runs a free loop a
+//! few times a second, for ticks, news and the end of a connection.
 //!
 //! A thread that polls (`Router::poll`) owns the loop for one turn at a time. Only then may replies come by a ring.
 
@@ -28,7 +28,8 @@ use tokio::runtime::Runtime;
 /// A thread that submitted calls drives for this long at most.
 const DRIVE_MAX: Duration = Duration::from_millis(4);
 /// How often the session's thread looks after a free event loop.
-const LOOK_AFTER: Duration = Duration::from_millis(250);
+/// A tick is late by at most this, and the kernel's attributes need one in every 0.4 s.
+const LOOK_AFTER: Duration = Duration::from_millis(125);
 /// The same while calls of another session wait for long: this one may be told where they are to go.
 const LOOK_AFTER_NEWS: Duration = Duration::from_millis(50);
 
@@ -183,6 +184,33 @@ mod tests {
         assert!(shared.release_loop_if_quiet());
         assert!(!shared.take_loop());
         assert!(first.try_recv().is_ok() && second.try_recv().is_ok());
+    }
+
+    #[test]
+    fn the_first_attempt_to_connect_keeps_the_loop_and_a_status_waits_only_for_that() {
+        for succeeds in [true, false] {
+            let (shared, _) = rig();
+            shared.view.writeback.set(Default::default());
+            let tell_status = || {
+                let (sender, replies) = mpsc::channel();
+                shared.tell_status(Box::new(move |reply| drop(sender.send(reply))));
+                replies
+            };
+            shared.begin_opening();
+            assert!(shared.wait_for_loop(LOOK_AFTER) && !shared.release_loop_if_quiet());
+            let status = tell_status();
+            assert!(status.try_recv().is_err(), "it has not waited");
+            if succeeds {
+                shared.hello();
+                shared.resume();
+                shared.finish(FopReply::done(1));
+            } else {
+                shared.failed_to_connect(&crate::types::ConnectError::NoAddress("test".into()));
+                assert!(tell_status().try_recv().is_ok(), "it waits for a later attempt");
+            }
+            assert_eq!(status.try_recv().unwrap().result.is_ok(), succeeds);
+            assert!(shared.release_loop_if_quiet());
+        }
     }
 
     /// A lock that somebody else has.

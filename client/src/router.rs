@@ -211,6 +211,7 @@ impl Router {
     /// Starts the tasks of such a session, which connects in the background.
     fn run(&self, link: &Link) -> Result<(), ConnectError> {
         let shared = link.shared.clone();
+        shared.begin_opening();
         if let Some(runtime) = link.runtime.clone() {
             start_thread(move || {
                 event_loop::run(&shared, &runtime, reconnect::tasks(&shared, Box::<Grpc>::default(), None))

@@ -207,6 +207,11 @@ impl PendingTable {
         self.take_where(|pending| pending.is_for_backup())
     }
 
+    /// Takes the calls that tell a write-back status.
+    pub fn take_statuses(&mut self) -> Vec<PendingCall> {
+        self.take_where(|pending| pending.call.writeback.is_some())
+    }
+
     /// Takes the calls that any copy can answer.
     pub fn take_reads(&mut self) -> Vec<PendingCall> {
         self.take_where(|pending| {

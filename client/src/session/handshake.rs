@@ -32,6 +32,12 @@ use std::time::{Duration, Instant};
 const FILES_PER_SECOND: usize = 10_000;
 
 impl Session {
+    /// The first attempt to connect is about to begin in the background. It takes several turns of the event loop, so the
+    /// session's thread keeps the loop until that attempt has ended.
+    pub(crate) fn begin_opening(&self) {
+        self.lock().opening_since = Some(clock::now());
+    }
+
     /// The timeout of the next handshake. A fixed one would never let a mount with many open files back over a slow link.
     pub(crate) fn handshake_timeout(&self, base: Duration) -> Duration {
         base + Duration::from_secs((self.lock().opens.objects_count() / FILES_PER_SECOND) as u64)
@@ -222,7 +228,8 @@ impl Session {
             trouble.clear();
             later.clear();
             (state.lost_since, state.is_removed) = (None, false);
-            if std::mem::take(&mut state.is_resuming) {
+            let was_opening = state.opening_since.take().is_some();
+            if std::mem::take(&mut state.is_resuming) || was_opening {
                 self.quiet.notify_one();
             }
         }
@@ -233,11 +240,16 @@ impl Session {
 
     /// There is still no session.
     pub(crate) fn failed_to_connect(&self, error: &ConnectError) {
-        {
-            let mut state = self.lock();
-            state.is_removed |= matches!(error, ConnectError::Removed);
-            state.was_refused = Some(matches!(error, ConnectError::Removed | ConnectError::Refused(_)));
-            state.close(error.to_string());
+        let mut state = self.lock();
+        state.is_removed |= matches!(error, ConnectError::Removed);
+        state.was_refused = Some(matches!(error, ConnectError::Removed | ConnectError::Refused(_)));
+        state.close(error.to_string());
+        if state.opening_since.take().is_some() {
+            let statuses = state.pending.take_statuses();
+            self.abandon(state, &statuses);
+            answer_all(statuses, Errno::EIO);
+        } else {
+            drop(state);
         }
         self.wake_stream();
     }

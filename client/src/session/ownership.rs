@@ -21,9 +21,9 @@ pub fn become_session_thread() {
 }
 
 /// Whether an urgent message may arrive at any time: the grant of a lock, the recall of a cache lease, or the answer to
-/// the handshake after a restart.
+/// the first handshake, or to any after a restart.
 fn needs_watching(state: &State) -> bool {
-    state.pending.has_settled() || state.leases.expects_recalls() || state.is_resuming
+    state.pending.has_settled() || state.leases.expects_recalls() || state.is_resuming || state.opening_since.is_some()
 }
 
 impl Session {

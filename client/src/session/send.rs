@@ -88,16 +88,21 @@ impl Session {
         self.send_within(state, NewCall { set, placed: self.view.place(set), caller, fop }, limit, done);
     }
 
-    /// Tells the node the status of a mount with `-o writeback`. It fails at once if there is no session, whose handshake
-    /// will carry the status.
+    /// Tells the node the status of a mount with `-o writeback`. It waits for the first attempt to connect, if that has
+    /// just begun. Otherwise it fails at once if there is no session, whose handshake will carry the status.
     pub(crate) fn tell_status(&self, done: Done) {
         let state = self.lock();
-        if !state.outgoing.is_open() {
+        let patience = match state.opening_since {
+            _ if state.outgoing.is_open() => STATUS_PATIENCE,
+            Some(since) => STATUS_PATIENCE.saturating_sub(clock::since(since)),
+            None => Duration::ZERO,
+        };
+        if patience.is_zero() {
             drop(state);
             return done(FopReply::failed(0, Errno::EIO));
         }
         let (set, caller) = (SetId(0), Caller::default());
-        let limit = Limit { patience: Some(STATUS_PATIENCE), has_status: true, ..Limit::NONE };
+        let limit = Limit { patience: Some(patience), has_status: true, ..Limit::NONE };
         self.send_within(state, NewCall { set, placed: self.view.place(set), caller, fop: Fop::Renew }, limit, done);
     }
 

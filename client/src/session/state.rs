@@ -125,6 +125,8 @@ pub(super) struct State {
     pub is_shut_down: bool,
     /// It continues the session of an earlier process, and has not completed a handshake yet.
     pub is_resuming: bool,
+    /// The start of its first attempt to connect in the background, until that attempt has ended.
+    pub opening_since: Option<Instant>,
     /// Whether the node has refused the last attempt that failed. `None` if none has failed.
     pub was_refused: Option<bool>,
 }

@@ -40,10 +40,20 @@ impl Fs {
         self.with(|state| state.changes.late_failures().summary().clone())
     }
 
+    /// Asks for a permit if there is none. Any handshake ends a permit, so right after mounting a status without a tag waits
+    /// for the first ones.
+    async fn get_permit(self: &Arc<Self>) {
+        if let Some(told) = self.with(|state| (!state.writeback.has_reached_nodes).then(|| state.announce(None))) {
+            told.await.ok();
+            self.with(|state| state.writeback.has_reached_nodes = true);
+        }
+        wait_for(self.with(|state| state.ask_for_permit())).await;
+    }
+
     /// Gets what a change of this object, or in this directory, needs to be queued: a permit, a recent figure of the quotas
     /// above it, and room in the backlog. The caller checks afterwards whether it has all that.
     pub(super) async fn prepare_to_queue(self: &Arc<Self>, caller: Caller, near: &Attr) -> Result<(), Errno> {
-        wait_for(self.with(|state| state.ask_for_permit())).await;
+        self.get_permit().await;
         let (project, object) = (near.project, object_of(near));
         let now = self.host.now();
         let asked = self
@@ -89,7 +99,7 @@ impl Fs {
         else {
             return self.call(caller, fop).await;
         };
-        wait_for(self.with(|state| state.ask_for_permit())).await;
+        self.get_permit().await;
         let Some(queued) = self.with(|state| state.choose_private_top(*parent, name)) else {
             return self.call(caller, fop).await;
         };

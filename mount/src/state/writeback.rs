@@ -22,6 +22,8 @@ use std::time::Instant;
 #[derive(Default)]
 pub struct Writeback {
     pub is_on: bool,
+    /// The first handshakes with all nodes have ended, or have taken too long.
+    pub has_reached_nodes: bool,
     pub permit: Permit,
     pub private: PrivateTrees,
     pub(super) exclusive: Exclusive,

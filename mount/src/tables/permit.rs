@@ -119,6 +119,10 @@ impl Permit {
 
     /// Begins to ask for a permit, if there is none. Also returns whether the answer is worth waiting for.
     pub fn ask(&mut self, random: impl FnOnce() -> u64, now: Instant, by: Circumstances) -> Option<(Question, bool)> {
+        if let (Stage::Asking(tag), false) = (self.stage, self.was_refused) {
+            // Another program was first. This one needs an answer too.
+            return Some((Question { tag, sent: now, settled: self.settled }, true));
+        }
         let is_pausing = self.was_refused && self.asked.is_some_and(|(asked, _)| now < asked + RETRY_AFTER);
         if !matches!(self.stage, Stage::Idle) || is_pausing {
             return None;
@@ -228,5 +232,21 @@ impl Permit {
         if let Some(quota) = self.quotas.get_mut(&project).filter(|it| it.ceiling.is_none_or(|(at, _)| at <= sent)) {
             quota.ceiling = Some((sent, settled + room));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_program_waits_for_the_first_answer_unless_the_last_one_was_a_refusal() {
+        let (mut permit, now) = (Permit::default(), Instant::now());
+        let ask = |permit: &mut Permit, now| permit.ask(|| 7, now, Circumstances::default());
+        let [(question, first), (_, second)] = [(); 2].map(|()| ask(&mut permit, now).unwrap());
+        assert!(first && second && !permit.answered(question, None, now));
+        permit.give_back();
+        let later = [(); 2].map(|()| ask(&mut permit, now + RETRY_AFTER).map(|(_, is_awaited)| is_awaited));
+        assert_eq!(later, [Some(false), None]);
     }
 }

@@ -65,6 +65,20 @@ fn other_clients_wait_for_the_changes_in_a_private_directory() {
 }
 
 #[test]
+fn the_first_directory_after_mounting_is_private() {
+    play(volume(1, 3), |stage| {
+        stage.command(manager::cache_leases("on"));
+        stage.settle();
+        let options = Options { has_writeback: true, ..Options::REMOTE };
+        let mount = stage.block_on(Mount::new(&stage.cluster, Scenario::CLIENTS, options));
+        let directory = private_directory(stage, &mount, (ROOT, "new"));
+        stage.block_on(mount.make(mkdir((directory, "sub")))).unwrap();
+        assert!(mount.has_backlog(), "the second mkdir has waited for the servers");
+        stage.find((directory, "sub")).unwrap();
+    });
+}
+
+#[test]
 fn a_directory_stays_private_through_a_failover_and_a_restart() {
     for replicas in [1, 3] {
         play(volume(1, replicas), |stage| {

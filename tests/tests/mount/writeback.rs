@@ -140,6 +140,24 @@ fn new_directory(mount: &Mount, name: &str) -> anyhow::Result<(File, PathBuf)> {
 }
 
 #[test]
+fn right_after_mounting_files_are_written_without_a_server() {
+    case(MOUNT, |case| {
+        let copies = Copies::start(case, 1, 3)?;
+        copies.wait_whole(1)?;
+        let mount = copies.mount_with(1, "queueing", &["-o", "writeback,timeout=5"])?;
+        let (directory, path) = new_directory(&mount, "first")?;
+        copies.nodes.numbers().try_for_each(|node| copies.nodes.pause(node))?;
+        let written = (0..10).try_for_each(|number| fs::write(path.join(number.to_string()), "text"));
+        copies.nodes.numbers().try_for_each(|node| copies.nodes.resume(node))?;
+        written.context("a call has waited for the servers")?;
+        drop(directory);
+        mount.unmount()?;
+        ensure!(fs::read(copies.members(0)[0].1.join("first/9"))? == b"text");
+        Ok(())
+    });
+}
+
+#[test]
 fn a_sync_and_a_snapshot_wait_for_changes_that_were_answered_without_a_server() {
     case(MOUNT, |case| {
         let copies = Copies::start(case, 1, 1)?;
