@@ -9,7 +9,7 @@
 //!          └─▶ create d/b ─▶ write ─▶ set its times ─┘
 //! ```
 
-use super::claims::{Access, Claims, Subject, of_change};
+use super::claims::{Access, Claims, Subject, of_change, of_object};
 use brickfs_client::mistakes::Mistake;
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::Timestamp;
@@ -28,13 +28,19 @@ const AGE_MAX: Duration = Duration::from_secs(2);
 /// Covers the different times that replicas give a new file. No other mount can use a private file this soon.
 const CTIME_SLACK: Duration = Duration::from_secs(2);
 
-/// Where a change happens, for the report of its failure.
+/// Where a change happens, for the report of its failure and for the renames that depend on it.
 #[derive(Default)]
 pub struct Place {
-    /// From the mount's root.
+    /// From the mount's root, if it begins with a slash.
     pub path: Vec<u8>,
     /// The directories on that path.
     pub directories: Vec<Gfid>,
+}
+
+impl Place {
+    fn may_be_below(&self, directory: Gfid) -> bool {
+        self.directories.contains(&directory) || !self.path.starts_with(b"/")
+    }
 }
 
 /// How a change is kept from harming another mount's data.
@@ -296,6 +302,15 @@ impl<W> Backlog<W> {
             let conflict = self.subjects.get(subject).into_iter().flatten().find(|it| !it.access.admits(*access));
             conflict.and_then(|phase| phase.numbers.first()).is_some_and(|first| *first < before)
         })
+    }
+
+    /// The claims that conflict with the changes of some objects, and with those below them.
+    pub fn claims_of_trees(&self, tops: [Option<Gfid>; 2]) -> Claims {
+        let mut objects = BTreeSet::from_iter(tops.into_iter().flatten());
+        let is_below = |entry: &&Entry| tops.iter().flatten().any(|top| entry.place.may_be_below(*top));
+        let changes = self.slots.values().map(|slot| &slot.entry).filter(|entry| entry.fop.is_mutation());
+        objects.extend(changes.filter(is_below).map(|entry| entry.object.gfid));
+        objects.into_iter().flat_map(of_object).collect()
     }
 
     /// Makes the thread `pid` wait until `blocks` is false. The caller has checked that it is true.

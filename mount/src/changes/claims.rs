@@ -58,6 +58,7 @@ pub fn of_request(fop: &Fop, tag: Option<Tag>) -> Claims {
     let objects = fop.objects().into_iter().flatten().map(|object| Subject::Object(object.gfid));
     let access = match fop {
         Fop::Lookup { .. } | Fop::LookupOpen { .. } | Fop::GetXattr { .. } | Fop::ListXattr { .. } => Access::Observe,
+        Fop::Rename { .. } => Access::Observe,
         Fop::Fsync { .. } if Mistake::FsyncSkipsBacklog.is_planted() => return Claims::new(),
         _ => Access::Exclusive,
     };
@@ -71,8 +72,13 @@ pub fn of_request(fop: &Fop, tag: Option<Tag>) -> Claims {
         }
         Fop::ReadDir { .. } => claims.extend(is_private.then_some(additions)),
         Fop::Unlink { .. } => claims.push(additions),
-        // A rename publishes what was written before it. The other two depend on changes that they do not name.
-        Fop::Rename { .. } | Fop::Rmdir { .. } | Fop::StatFs => claims.push(all),
+        // `Operation::Rename` has waited for the objects of these names.
+        Fop::Rename { parent, name, new_parent, new_name, .. } => claims.extend(
+            [(parent, name), (new_parent, new_name)]
+                .map(|(parent, name)| (Subject::Name(parent.gfid, name.clone()), Access::Exclusive)),
+        ),
+        // These depend on changes that they do not name.
+        Fop::Rmdir { .. } | Fop::StatFs => claims.push(all),
         _ => {}
     }
     claims

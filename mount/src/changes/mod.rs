@@ -320,6 +320,7 @@ impl<W> Changes<W> {
     ) -> Option<(Option<Claims>, u64)> {
         let (claims, before) = match operation.backlogged(tables, private)? {
             Backlogged::Conflicting(claims) => (Some(claims), self.backlog.end_number()),
+            Backlogged::Trees(tops) => (Some(self.backlog.claims_of_trees(tops)), self.backlog.end_number()),
             Backlogged::All => (None, self.backlog.end_number()),
             Backlogged::Overflow if !self.backlog.is_full(now) => return None,
             Backlogged::Overflow | Backlogged::Oldest => (None, self.backlog.oldest_end()),

@@ -7,6 +7,7 @@ use crate::tables::private::PrivateTrees;
 use crate::tables::xattr_names::{ACCESS_ACL, CAPABILITY};
 use brickfs_client::mistakes::Mistake;
 use brickfs_client::write_behind::Range;
+use brickfs_common::ids::Gfid;
 use brickfs_common::locks::LockKind;
 use std::time::Instant;
 
@@ -30,8 +31,8 @@ pub enum Operation<'a> {
     /// Sets or removes an extended attribute.
     SetXattr(u64, &'a [u8]),
     Link(u64),
-    /// Renames the first object over the second, as far as the mount knows them.
-    Rename([Option<u64>; 2]),
+    /// Renames the first object over the second, as far as the mount knows them. The flag is set if the kernel may know more.
+    Rename([Option<u64>; 2], bool),
     /// Any request of a lock owner.
     UseLockOwner(u64, u64),
     /// Sets a lock of this kind, or removes one.
@@ -57,6 +58,8 @@ pub enum Operation<'a> {
 /// The changes in the backlog that an operation waits for before it makes any request.
 pub enum Backlogged {
     Conflicting(Claims),
+    /// Those of these objects, and of everything below them.
+    Trees([Option<Gfid>; 2]),
     All,
     /// The oldest, if there is no room.
     Overflow,
@@ -102,7 +105,7 @@ impl Operation<'_> {
             Operation::SetXattr(ino, ACCESS_ACL) if tables.is_leased(ino, now) => Rule::Follow(ino),
             Operation::SetXattr(ino, _) => wait(ino),
             // Nobody may find the new name without its data, and the replaced file's descriptors have to get its errors.
-            Operation::Rename(known) => Rule::WaitForNames(known),
+            Operation::Rename(known, _) => Rule::WaitForNames(known),
             // A brick refuses an unlock while the file moves, and it is resent later. The kernel reuses owner numbers, so
             // that unlock could remove a newer lock.
             Operation::UseLockOwner(ino, owner) => Rule::WaitForUnlocks((ino, owner)),
@@ -125,7 +128,9 @@ impl Operation<'_> {
             Operation::Unlink => Backlogged::Conflicting(vec![(Subject::Mount, Access::Remove)]),
             Operation::FsyncDir if Mistake::FsyncSkipsBacklog.is_planted() => return None,
             // These report the failures below a directory.
-            Operation::FlushMount | Operation::FsyncDir | Operation::Rename(_) => Backlogged::All,
+            Operation::FlushMount | Operation::FsyncDir | Operation::Rename(_, true) => Backlogged::All,
+            // Nobody may find an incomplete file or tree under the new name. Replacing a file also counts as an `Unlink`.
+            Operation::Rename(known, false) => Backlogged::Trees(known.map(|ino| Some(tables.object(ino?)?.gfid))),
             // The next holder of a lock relies on everything that was done under it.
             Operation::Lock(_, None | Some(LockKind::Shared)) => Backlogged::All,
             Operation::Close(ino) if tables.has_locks(ino) => Backlogged::All,

@@ -261,11 +261,17 @@ impl Fs {
         flags: RenameFlags,
     ) -> Result<(), Errno> {
         let ((parent, name), (new_parent, new_name)) = (self.named(old.0, old.1)?, self.named(new.0, new.1)?);
-        let (keys, known) = self.with(|state| {
+        let fop = Fop::Rename { parent, name, new_parent, new_name: new_name.clone(), flags };
+        let (keys, known, has_queued_target) = self.with(|state| {
+            if state.writeback.is_on {
+                // This queues the times of a file that is still open, so the barrier covers them.
+                state.make_altered_ordinary(&fop);
+            }
             let keys = [old, new].map(|(parent, name)| state.tables.key(parent, name));
-            (keys, keys.map(|key| state.tables.find(key)))
+            (keys, keys.map(|key| state.tables.find(key)), state.changes.has_queued_name(new_parent.gfid, &new_name))
         });
-        self.barrier(caller, Operation::Rename(known)).await?;
+        let has_unknown_object = known[0].is_none() || known[1].is_none() && self.may_be_cached(new);
+        self.barrier(caller, Operation::Rename(known, has_unknown_object)).await?;
         let moved = self.object_to_check(caller, old, known[0]).await?;
         if let Some(moved) = moved {
             self.with(|state| {
@@ -273,21 +279,18 @@ impl Fs {
                 state.changes.take_late_failure(moved.gfid, Reporter::NewName).and(state.report_incomplete(ino))
             })?;
         }
-        if let Some(replaced) = self.object_to_check(caller, new, known[1]).await? {
+        let replaced = self.object_to_check(caller, new, known[1]).await?;
+        if let Some(replaced) = replaced {
             let moved = [moved, flags.exchange.then_some(replaced)];
             self.with(|state| moved.iter().flatten().try_for_each(|it| state.changes.incomplete.check(it.gfid)))?;
-            if !flags.exchange && self.has_writeback() {
-                Box::pin(self.check_removal(caller, new)).await?;
-            }
+        }
+        // A queued removal of the new name is dropped if a copy fails, and the file is then still there.
+        if (replaced.is_some() || has_queued_target) && !flags.exchange && self.has_writeback() {
+            Box::pin(self.check_removal(caller, new)).await?;
         }
         let reply = self.with(|state| {
             let home = state.begin_rename(keys);
-            state.call_from(
-                Origin::Direct(None),
-                home,
-                caller,
-                Fop::Rename { parent, name, new_parent, new_name, flags },
-            )
+            state.call_from(Origin::Direct(None), home, caller, fop)
         });
         let renamed = reply.await?;
         self.with(|state| {

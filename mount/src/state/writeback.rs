@@ -168,15 +168,20 @@ impl State {
             self.changes.emptied(object.gfid);
         }
         if !self.writeback.private.is_empty() {
-            for file in self.writeback.private.altered_by(fop) {
-                self.make_ordinary(file);
-            }
+            self.make_altered_ordinary(fop);
             self.writeback.private.begin_change(fop);
         }
         for object in fop.objects().into_iter().flatten().filter(|_| fop.is_mutation()) {
             if self.writeback.predicted.remove(&object.gfid) {
                 self.tables.cache().end_prediction(object.gfid);
             }
+        }
+    }
+
+    /// Stops predicting the private files that such a request may alter. No further change of them is queued.
+    pub fn make_altered_ordinary(&mut self, fop: &Fop) {
+        for file in self.writeback.private.altered_by(fop) {
+            self.make_ordinary(file);
         }
     }
 

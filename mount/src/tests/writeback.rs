@@ -38,6 +38,25 @@ impl Rig {
         (told.ino, opened.handle)
     }
 
+    fn start_rename(&self, old: (u64, &'static str), new: (u64, &'static str)) -> Answered<()> {
+        let [old, new] = [old, new].map(|(parent, name)| (parent, name.as_bytes()));
+        ask!(self, rename(ME, old, new, RenameFlags::default()))
+    }
+
+    /// Answers all calls but renames and the create of one name. Returns the names of those that are left.
+    fn rounds_without(&self, held: &str) -> String {
+        let is_left = |fop: &Fop| match fop {
+            Fop::Make { name, .. } => name.as_bytes() == held.as_bytes(),
+            _ => matches!(fop, Fop::Rename { .. }),
+        };
+        let next = || {
+            let mut calls = lock(&self.brick.calls);
+            calls.iter().position(|(fop, _)| !is_left(fop)).and_then(|index| calls.remove(index))
+        };
+        std::iter::from_fn(next).for_each(|(_, answer)| answer(done()));
+        self.waiting().join(" ")
+    }
+
     /// Answers all calls, round by round, and returns the names of each round's.
     fn rounds(&self) -> Vec<String> {
         let round = || Some(self.waiting()).filter(|calls| !calls.is_empty());
@@ -109,6 +128,62 @@ fn a_failed_write_is_neither_published_nor_followed_by_a_removal() {
     rig.rounds();
     let _renamed = rename();
     assert_eq!(rig.waiting(), ["Rename"]);
+}
+
+#[test]
+fn a_rename_waits_only_for_what_it_depends_on() {
+    // The create that the servers do not answer, the rename, and whether it depends on that create.
+    let cases = [
+        ("other", "file", "new", false),
+        ("deep", "file", "new", false),
+        ("other", "tree", "new", false),
+        ("file", "file", "new", true),
+        ("deep", "tree", "new", true),
+        ("sub", "file", "sub/new", true),
+        ("deep", "file", "sub/new", false),
+        // The replaced file may be the source of that one.
+        ("deep", "file", "other", true),
+    ];
+    for (held, old, new, depends) in cases {
+        let (rig, top) = private();
+        let tree = rig.start_mkdir(top, "tree").take().unwrap().ino;
+        let sub = rig.start_mkdir(tree, "sub").take().unwrap().ino;
+        for (parent, name) in [(sub, "deep"), (top, "other"), (top, "file")] {
+            rig.private_file(parent, name);
+        }
+        let _renamed = rig.start_rename((top, old), new.strip_prefix("sub/").map_or((top, new), |name| (sub, name)));
+        assert_eq!(rig.rounds_without(held), if depends { "Make" } else { "Make Rename" }, "{held}, {old}, {new}");
+        assert_eq!(rig.rounds_without(""), "Rename");
+    }
+}
+
+#[test]
+fn a_rename_follows_the_times_of_an_open_file_and_the_removal_of_its_new_name() {
+    let (rig, top) = private();
+    rig.private_file(top, "open");
+    let _renamed = rig.start_rename((top, "open"), (top, "new"));
+    assert_eq!(rig.rounds(), ["Make", "Write", "SetAttr", "Rename"]);
+
+    let (rig, top) = private();
+    ["old", "new"].into_iter().for_each(|name| drop(rig.start_mkdir(top, name)));
+    assert_eq!(ask!(rig, rmdir(ME, (top, b"new"))).take(), Ok(()));
+    let _renamed = rig.start_rename((top, "old"), (top, "new"));
+    assert_eq!(rig.rounds(), ["Make Make", "Rmdir", "Rename"]);
+}
+
+#[test]
+fn a_rename_does_not_replace_the_source_of_a_failed_copy_whose_removal_was_queued() {
+    let (rig, top) = private();
+    for name in ["source", "next"] {
+        let file = rig.private_file(top, name);
+        assert_eq!(ask!(rig, flush(ME, file, OWNER)).take(), Ok(()));
+    }
+    rig.rounds();
+    rig.private_file(top, "copy");
+    assert_eq!(ask!(rig, unlink(ME, (top, b"source"))).take(), Ok(()));
+    let renamed = rig.start_rename((top, "next"), (top, "source"));
+    rig.answer(refused(Errno::EDQUOT));
+    assert_eq!((rig.rounds(), renamed.take()), (Vec::new(), Err(Errno::EIO)));
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //! look into them and compete for their names.
 //!
 //! - The mount sees its own changes, and so does any client that enters a new directory.
-//! - A sync covers the queued changes, and fails if one has failed.
+//! - A sync covers the queued changes, and fails if one has failed. A rename covers those of what it moves.
 //! - An exclusive create has one winner, and a late removal spares what another client has written.
 //! - No queued change fails without a cause.
 
@@ -165,7 +165,15 @@ impl<'a> Unpacker<'a> {
             (4, Kind::File) => {
                 mount.change(rename(old.entry(), entry)).await?;
                 tree.remove(index);
-                tree.push(Item { parent, name, ..old });
+                tree.push(Item { parent, name, ..old.clone() });
+                self.check_arrived(&old).await?;
+            }
+            (4, Kind::Directory) => {
+                mount.change(rename(old.entry(), (old.parent, &name))).await?;
+                tree[index].name = name;
+                for child in tree.iter().rev().filter(|it| it.parent.gfid == old.object.gfid) {
+                    self.check_arrived(child).await?;
+                }
             }
             (5, Kind::File | Kind::Symlink) => {
                 mount.change(unlink(old.entry())).await?;
