@@ -12,6 +12,8 @@ use brickfs_common::leases::TERM;
 use brickfs_common::name::Name;
 use std::time::Instant;
 
+const CAPABILITY: &[u8] = b"security.capability";
+
 /// A reply that is current if the terms of these sets are running.
 struct Covered {
     reply: FopReply,
@@ -37,7 +39,7 @@ fn with_result(result: Result<Answer, Errno>) -> FopReply {
 /// Whether attributes show that their object lacks an extended attribute.
 fn lacks_xattr(attr: &Attr, name: &[u8]) -> bool {
     match name {
-        b"security.capability" => !attr.has_capability,
+        CAPABILITY => !attr.has_capability,
         b"system.posix_acl_access" | b"system.posix_acl_default" => !attr.has_acl,
         _ => false,
     }
@@ -58,6 +60,10 @@ fn reply_from(object: &Object, fop: &Fop) -> Option<FopReply> {
             object.leased_attr().map(with_attr)
         }
         Fop::GetXattr { name, .. } if object.leased_attr().is_some_and(|attr| lacks_xattr(attr, name)) => {
+            Some(with_result(Err(Errno::ENODATA)))
+        }
+        // The kernel asks before each chown, which tar makes after overlapping changes have left no attributes here.
+        Fop::GetXattr { name, .. } if object.lacks_capability && name == CAPABILITY => {
             Some(with_result(Err(Errno::ENODATA)))
         }
         Fop::Read { offset, size, .. } => {

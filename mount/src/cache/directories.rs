@@ -69,23 +69,24 @@ struct Listing {
 pub struct Share {
     pub lease: Held,
     listing: Option<Listing>,
-    absent: Names<()>,
+    /// The names that this set has denied under the lease, and whether each is absent after the mount's own changes.
+    denied: Names<bool>,
 }
 
 impl Share {
     pub fn new(lease: Held) -> Share {
-        Share { lease, listing: None, absent: Names::default() }
+        Share { lease, listing: None, denied: Names::default() }
     }
 
     pub fn is_absent(&self, name: &Name) -> bool {
-        self.absent.contains(name)
+        self.denied.names.get(&key_of(name.clone())) == Some(&true)
     }
 
     pub fn add_absent(&mut self, name: &Name) {
-        if self.absent.is_full() {
-            self.absent = Names::default();
+        if self.denied.is_full() {
+            self.denied = Names::default();
         }
-        self.absent.insert(name, ());
+        self.denied.insert(name, true);
     }
 
     /// Whether the listing has got past the place of a name, and does not have it.
@@ -151,7 +152,7 @@ pub struct Directory {
 impl Weigh for Directory {
     fn heap_bytes(&self) -> usize {
         let shares =
-            self.shares.values().map(|it| it.absent.bytes + it.listing.as_ref().map_or(0, |it| it.entries.bytes));
+            self.shares.values().map(|it| it.denied.bytes + it.listing.as_ref().map_or(0, |it| it.entries.bytes));
         shares.sum::<usize>() + self.created.as_ref().map_or(0, |created| created.names.bytes)
     }
 }
@@ -160,7 +161,8 @@ impl Directory {
     /// Applies a change by this mount, after which a name leads to this object or to none.
     pub fn set_name(&mut self, name: &Name, object: Option<&Attr>) {
         for (set, share) in &mut self.shares {
-            share.absent.remove(name);
+            // Only the name's own set recalls its lease when another mount takes the name.
+            share.denied.names.entry(key_of(name.clone())).and_modify(|is_absent| *is_absent = object.is_none());
             // The remaining pages would come from before the change.
             share.listing.take_if(|listing| listing.last_cookie != u64::MAX || listing.entries.is_full());
             match (&mut share.listing, object.filter(|attr| attr.home == *set)) {

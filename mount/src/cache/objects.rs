@@ -56,8 +56,11 @@ pub struct Object {
     pub seen: Option<Seen>,
     /// See `Cache::predict`.
     pub predicted: Option<Box<Attr>>,
-    /// Its kind and link count under this lease. The mount's changes of the count end the lease.
+    /// Its kind and link count under this lease. The mount's removal of a name ends the lease.
     pub links: Option<(Kind, u32)>,
+    /// It has had no `security.capability` under this lease, and the mount has set no extended attribute since. That
+    /// outlasts its attributes, because no other change adds a capability.
+    pub lacks_capability: bool,
     names: Vec<(Gfid, Name)>,
     replies: Vec<(Fop, Result<Answer, Errno>)>,
     /// The whole file.
@@ -114,7 +117,7 @@ impl Object {
         }
     }
 
-    /// Drops all but the lease, the names and the prediction.
+    /// Drops all but the lease, the names, the prediction and `lacks_capability`.
     pub fn clear(&mut self) {
         (self.seen, self.replies, self.data) = (None, Vec::new(), None);
         self.is_below_mark = false;
@@ -167,6 +170,7 @@ impl Objects {
         }
         self.objects.upsert(gfid, |object| {
             object.links = seen.is_leased.then_some((seen.attr.kind, seen.attr.nlink)).or(object.links);
+            object.lacks_capability = seen.is_leased && !seen.attr.has_capability;
             object.seen = Some(seen);
         });
     }

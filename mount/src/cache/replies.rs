@@ -100,10 +100,10 @@ impl Cache {
         }
         if let Some(object) = fop.objects()[0].filter(|_| fop.goes_to_home()) {
             subjects.push(Subject::Object(object.gfid));
-            self.objects.update(object.gfid, Object::clear);
-            if matches!(fop, Fop::Link { .. }) {
-                self.objects.remove(object.gfid);
-            }
+            self.objects.update(object.gfid, |object| {
+                object.clear();
+                object.lacks_capability &= !matches!(fop, Fop::SetXattr { .. });
+            });
         }
         subjects
     }
@@ -124,6 +124,10 @@ impl Cache {
             (fop, Err(_)) if fop.is_mutation() => None,
             _ => self.store(&arrival),
         };
+        // The object's old names stay only if its new name and link count have been stored beside them.
+        if let (Fop::Link { object, .. }, None) = (&ticket.fop, lease) {
+            self.objects.remove(object.gfid);
+        }
         self.objects.trim();
         while let Some(gfid) = self.directories.victim(directories::BYTES_MAX) {
             self.directories.remove(gfid);
@@ -144,7 +148,7 @@ impl Cache {
             if let Subject::Object(gfid) = *subject {
                 self.objects.update(gfid, Object::clear);
                 // A failed change may have been applied in part, or may still be applied.
-                if reply.result.as_ref().is_err_and(|errno| *errno != Errno::ENODATA) {
+                if reply.result.as_ref().is_err_and(|errno| !matches!(*errno, Errno::ENODATA | Errno::ENOTEMPTY)) {
                     self.objects.remove(gfid);
                     self.directories.remove(gfid);
                 }
@@ -204,7 +208,7 @@ impl Cache {
                 self.store_lookup(arrival, first, name);
                 Some((first, name))
             }
-            Fop::Make { .. } | Fop::Link { .. } => changed_names(fop).pop(),
+            Fop::Make { .. } | Fop::Link { .. } | Fop::Rename { .. } => changed_names(fop).pop(),
             _ => None,
         };
         let lease = reply.attr.as_ref().and_then(|attr| self.store_attr(arrival, attr, name));
@@ -265,7 +269,9 @@ impl Cache {
             return None;
         }
         let (lease, as_of) = (self.cover(arrival, attr.gfid), arrival.ticket.sent);
-        let (is_leased, answers_stat) = (lease.is_some(), name.is_none());
+        // The kernel gets no attributes from a rename.
+        let answers_stat = name.is_none() || matches!(arrival.ticket.fop, Fop::Rename { .. });
+        let is_leased = lease.is_some();
         let mut seen = Seen { attr: attr.clone(), as_of, is_leased, answers_stat, is_access_sent: false };
         let version = |attr: &Attr| (attr.change, attr.ctime);
         match self.objects.get(attr.gfid).and_then(|object| object.seen.as_ref()) {

@@ -176,6 +176,45 @@ fn own_changes_of_names_update_the_listing() {
 }
 
 #[test]
+fn a_name_that_its_set_has_denied_is_absent_again_after_its_removal() {
+    let mut mount = Mount::strict();
+    mount.cache.follow(1, 2);
+    mount.call(&lookup("b"), FopReply::failed(0, Errno::ENOENT), &[NAMES]);
+    mount.call(&create("b"), with(file(2)), &[]);
+    ["a", "b"].into_iter().for_each(|text| mount.call(&unlink(text), FopReply::done(0), &[]));
+    assert_eq!(mount.exist(["a", "b"]), [None, Some(false)]);
+    mount.recall(NAMES);
+    assert_eq!(mount.exist(["b"]), [None]);
+}
+
+#[test]
+fn a_renamed_file_is_known_by_its_new_name_if_the_reply_grants_a_lease() {
+    let mut mount = Mount::strict();
+    let flags = RenameFlags::default();
+    let rename = Fop::Rename { parent: ROOT, name: name("a"), new_parent: ROOT, new_name: name("b"), flags };
+    mount.call(&rename, with(file(1)), &[lease(1)]);
+    assert_eq!(mount.exist(["a", "b"]), [Some(false), Some(true)]);
+    mount.recall(lease(1));
+    assert_eq!(mount.exist(["b"]), [None]);
+}
+
+#[test]
+fn a_linked_file_keeps_its_names_unless_another_change_overlaps_the_link() {
+    let link = Fop::Link { object: object(1), new_parent: ROOT, new_name: name("b") };
+    for overlapping in [None, Some(chmod(1)), Some(unlink("b"))] {
+        let mut mount = Mount::strict();
+        let linking = mount.begin(&link);
+        assert_eq!(mount.exist(["a", "b"]), [None, None]);
+        overlapping.iter().for_each(|fop| mount.call(fop, FopReply::done(0), &[]));
+        mount.cache.finish(linking, &with(Attr { nlink: 2, ..file(1) }), &[lease(1)]);
+        assert_eq!(mount.exist(["a", "b"]), [overlapping.is_none().then_some(true); 2]);
+        assert_eq!(mount.cache.lease_of(object(1).gfid, mount.now).is_some(), overlapping.is_none());
+        mount.call(&unlink("b"), FopReply::done(0), &[]);
+        assert_eq!(mount.reply(&stat(1)), None);
+    }
+}
+
+#[test]
 fn a_reply_that_overlaps_an_own_change_is_not_stored() {
     let cases = [
         (stat(1), with(file(1)), chmod(1)),
@@ -203,6 +242,22 @@ fn the_reply_to_a_change_is_stored_unless_another_change_overlaps_it() {
     }
     mount.call(&chmod(1), with(file(1)), &[]);
     assert_eq!(mount.exist(["a"]), [Some(true)]);
+}
+
+#[test]
+fn the_absence_of_a_capability_outlasts_all_own_changes_that_cannot_add_one() {
+    let name = Bytes::from("security.capability");
+    let get = Fop::GetXattr { object: object(1), name: name.clone() };
+    let set = Fop::SetXattr { object: object(1), name, value: "capability".into(), flags: 0 };
+    for (second, is_known) in [(chmod(1), true), (set, false)] {
+        let mut mount = Mount::strict();
+        for ticket in [mount.begin(&chmod(1)), mount.begin(&second)] {
+            mount.cache.finish(ticket, &with(file(1)), &[]);
+        }
+        assert_eq!(mount.reply(&get).map(|reply| reply.result), is_known.then_some(Err(Errno::ENODATA)));
+        mount.recall(lease(1));
+        assert_eq!(mount.reply(&get), None);
+    }
 }
 
 #[test]

@@ -72,8 +72,8 @@ fn add_step(Changed { named, others, transaction, .. }: &mut Changed, step: &Ste
             others.push(object(gfid));
         }
         Step::Move { gfid, from, to, replaced } => {
-            named.extend([names(from), names(to)]);
-            others.push(object(gfid));
+            // The reply has the moved object's attributes, so its author needs no lookup of the new name.
+            named.extend([names(from), names(to), object(gfid)]);
             others.extend(replaced.iter().flat_map(|(gfid, _)| both_keys(gfid)));
         }
         Step::Exchange { first, from, second, to } => {
