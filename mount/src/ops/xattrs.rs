@@ -6,7 +6,8 @@ use crate::fs::Fs;
 use crate::kernel::UNKNOWN_ID;
 use crate::tables::xattr_names::{ACCESS_ACL, CAPABILITY};
 use brickfs_client::volume::Caller;
-use brickfs_common::attr::{Kind, SetAttr};
+use brickfs_common::acl::mode_of;
+use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::Fop;
 use bytes::Bytes;
@@ -56,6 +57,11 @@ impl Fs {
         if self.has_writeback() && Box::pin(self.set_private_acl(caller, (ino, &name), value.as_ref())).await? {
             return Ok(());
         }
+        if let (ACCESS_ACL, Some((acl, 0))) = (&name[..], &value)
+            && self.defer_mode(caller, ino, acl)
+        {
+            return Ok(());
+        }
         self.barrier(caller, Operation::SetXattr(ino, &name)).await?;
         let object = self.object(ino)?;
         let fop = match value {
@@ -63,6 +69,18 @@ impl Fs {
             None => Fop::RemoveXattr { object, name },
         };
         self.change(caller, (ino, None), fop).await?.done()
+    }
+
+    /// `cp -a` sets the mode of each new file through an ACL. If the ACL says no more than a mode and replaces none, it is a
+    /// chmod, which a loose mount sends with the file's data. Returns whether it has been queued.
+    fn defer_mode(self: &Arc<Self>, caller: Caller, ino: u64, acl: &[u8]) -> bool {
+        let Some(perm) = mode_of(acl) else { return false };
+        self.with(|state| {
+            // A write may have cleared setuid or setgid, which the chmod would set again.
+            let is_plain = |attr: &Attr| !attr.has_acl && attr.perm & 0o7000 == 0;
+            state.tables.just_made(ino, state.now()).is_some_and(is_plain)
+                && state.queue_attributes(caller, ino, SetAttr { perm: Some(perm), ..SetAttr::default() }).is_some()
+        })
     }
 
     /// Like a chmod, setting an ACL clears setgid if the caller is not in the file's group. The kernel leaves that to FUSE.

@@ -64,6 +64,34 @@ fn what_is_unpacked_is_answered_from_here_until_it_is_closed() {
 }
 
 #[test]
+fn an_acl_that_is_only_a_mode_goes_with_the_data_of_a_loose_mounts_new_file() {
+    let calls = |consistency, created: Attr, entries: &[(u8, u8)]| {
+        let rig = Rig::with(consistency);
+        let creating = Creating { parent: ROOT, perm: 0o600, umask: 0, flags: libc::O_WRONLY | libc::O_CREAT };
+        let opened = ask!(rig, create(ME, b"new", creating));
+        rig.answer(with(created));
+        let (Told { ino, .. }, Opened { handle, .. }) = opened.take().unwrap();
+        let entries = entries.iter().flat_map(|(tag, rights)| [*tag, 0, *rights, 0, 255, 255, 255, 255]);
+        let acl = Bytes::from_iter([2, 0, 0, 0].into_iter().chain(entries));
+        let set = ask!(rig, set_xattr(ME, ino, "system.posix_acl_access".into(), Some((acl, 0))));
+        let _closed = ask!(rig, flush(ME, (ino, handle), OWNER));
+        (set.is_there(), rig.answer(done()))
+    };
+    let (file, plain) = (Attr { perm: 0o600, ..attr(7, Kind::File, 0) }, [(1, 6), (4, 4), (32, 4)]);
+    let deferred = calls(Consistency::Loose, file.clone(), &plain);
+    assert!(matches!(deferred, (true, Fop::SetAttr { set, .. }) if set == mode(0o644)), "{deferred:?}");
+    for sent in [
+        calls(Consistency::Coherent, file.clone(), &plain),
+        calls(Consistency::Loose, Attr { has_acl: true, ..file.clone() }, &plain),
+        calls(Consistency::Loose, Attr { perm: 0o4600, ..file.clone() }, &plain),
+        calls(Consistency::Loose, file.clone(), &[(1, 6), (4, 4), (16, 4), (32, 4)]),
+        calls(Consistency::Loose, file, &[(1, 4), (4, 4), (32, 4)]),
+    ] {
+        assert!(matches!(sent, (false, Fop::SetXattr { .. })), "{sent:?}");
+    }
+}
+
+#[test]
 fn a_plugged_write_goes_ahead_of_any_other_call_or_with_the_next_tick() {
     let waiting_after = |is_strict, then: fn(&Rig, (u64, u64))| {
         let rig = Rig::with_strict(is_strict);
