@@ -1,4 +1,4 @@
-//! The sequential round trips of small operations on a remote mount, as the table in `docs/performance.md` gives them.
+//! The sequential round trips of small operations on a remote mount, as the tables in `docs/performance.md` give them.
 //!
 //! The mount and the servers log the start and the end of each wait for another machine. An operation's count is the
 //! longest chain of waits that do not overlap. Each operation runs on a new mount of an idle volume, and must show
@@ -15,9 +15,10 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::run::shell;
+use rustix::fs::XattrFlags;
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::os::unix::fs::{PermissionsExt as _, fchown};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -43,6 +44,9 @@ const LEGS: [&str; 3] = ["leg=Primary", "leg=Backups", "leg=OtherSet"];
 /// Requests that no operation waits for.
 const BACKGROUND: [&str; 6] = ["what=None", "\"release\"", "=Finish {", "=Release {", "=Barrier", "=Outbox {"];
 
+/// The mount option of each table, in the manual's order.
+const TABLES: [&str; 2] = ["rw", "loose"];
+
 /// A volume with replica 3 on three nodes, which log their round trips.
 struct Lab {
     copies: Copies,
@@ -55,6 +59,8 @@ struct Lab {
 /// A new directory for one operation, as the measured mount and the other one see it.
 struct Trial<'a> {
     lab: &'a Lab,
+    /// One of `TABLES`.
+    option: &'static str,
     point: PathBuf,
     dir: PathBuf,
     other_dir: PathBuf,
@@ -116,10 +122,10 @@ impl Lab {
         Ok(name)
     }
 
-    fn trial(&self) -> anyhow::Result<Trial<'_>> {
+    fn trial(&self, option: &'static str) -> anyhow::Result<Trial<'_>> {
         let name = self.make_on(PARENT_SET, self.other.path(), true)?;
         let point = self.copies.dir.join(format!("remote-{name}"));
-        Ok(Trial { lab: self, dir: point.join(&name), other_dir: self.other.path().join(name), point })
+        Ok(Trial { lab: self, option, dir: point.join(&name), other_dir: self.other.path().join(name), point })
     }
 }
 
@@ -135,7 +141,7 @@ impl Trial<'_> {
     fn mount(&self) -> anyhow::Result<Remote<'_>> {
         let Copies { nodes, dir, .. } = &self.lab.copies;
         let (source, started) = (format!("{}:/{VOLUME}", nodes.address(1)), Instant::now());
-        let options = format!("loose,bundle={},log-level={LOG_FILTER}", dir.join("bundle").display());
+        let options = format!("{},bundle={},log-level={LOG_FILTER}", self.option, dir.join("bundle").display());
         let mount = Mount::of_client(&dir.join("client.toml"), Some(&source), &self.point, &["-o", &options])?;
         // This opens a session with every primary. A mount that opens one later forgets which names do not exist.
         rustix::fs::statvfs(&self.point).at(&self.point)?;
@@ -151,7 +157,10 @@ impl Trial<'_> {
         let run = || {
             let (cpu, thread) = (rustix::thread::sched_getcpu(), rustix::thread::gettid().as_raw_nonzero());
             shell(&format!("taskset -cp {cpu} {thread} && chrt --fifo -p 1 {thread}"), &[])?.ok()?;
-            work(&self.mount()?)
+            let remote = self.mount()?;
+            let measured = work(&remote)?;
+            // The leases of a killed mount would delay the next trial, and keep it from getting its own.
+            remote.mount.unmount().map(|()| measured)
         };
         std::thread::scope(|scope| scope.spawn(run).join().expect("the measuring thread panicked"))
     }
@@ -241,11 +250,26 @@ fn unpack_file(path: &Path) -> std::io::Result<()> {
     close(file)
 }
 
-fn unpack(it: &Trial<'_>) -> Measured {
+/// `cp -a` creates a file that only its owner can read, and then gives it the mode 0644 through an ACL.
+fn copy_file(path: &Path) -> std::io::Result<()> {
+    let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(&BODY)?;
+    file.set_modified(SystemTime::UNIX_EPOCH)?;
+    let entries = [(1, 6), (4, 4), (32, 4)].map(|(tag, rights)| [tag, 0, rights, 0, 255, 255, 255, 255]);
+    let acl = [&[2, 0, 0, 0], entries.as_flattened()].concat();
+    rustix::fs::fsetxattr(&file, "system.posix_acl_access", &acl, XattrFlags::empty())?;
+    close(file)
+}
+
+/// Writes a file into a directory that the measured mount has made.
+fn fill_new_directory(it: &Trial<'_>, write: fn(&Path) -> std::io::Result<()>) -> Measured {
+    let dir = it.dir.join(it.lab.name_on(PARENT_SET, &it.other_dir)?);
     it.on_new_mount(|remote| {
-        let dir = it.point.join(it.lab.make_on(PARENT_SET, &it.point, true)?);
+        fs::create_dir(&dir).at(&dir)?;
         let path = dir.join(it.lab.name_on(1, &dir)?);
-        remote.measure(&dir, || unpack_file(&path))
+        // Its replies follow the recalls that those changes have caused.
+        rustix::fs::statvfs(&dir).at(&dir)?;
+        remote.measure(&dir, || write(&path))
     })
 }
 
@@ -332,12 +356,13 @@ type Measured = anyhow::Result<Measurement>;
 type Operation = fn(&Trial<'_>) -> Measured;
 
 /// The operations, by the first cell of their row in the manual.
-const OPERATIONS: [(&str, Operation); 11] = [
+const OPERATIONS: [(&str, Operation); 12] = [
     ("`stat`", stat),
     ("open, read, close: the first file in a directory", read_first),
     ("open, read, close: further files", read_next),
     ("create, write, close", create),
-    ("tar: create, write, set times, owner and mode, close", unpack),
+    ("tar: create, write, set times, owner and mode, close", |it| fill_new_directory(it, unpack_file)),
+    ("`cp -a`: create, write, set times and ACL, close", |it| fill_new_directory(it, copy_file)),
     ("`unlink`", unlink),
     ("`unlink` after a listing", unlink_listed),
     ("`rmdir`", rmdir),
@@ -347,10 +372,11 @@ const OPERATIONS: [(&str, Operation); 11] = [
 ];
 
 /// The counts in the manual's row: two for one set, then three for several.
-fn documented(operation: &str, sets: usize) -> anyhow::Result<Counts> {
+fn documented(table: usize, operation: &str, sets: usize) -> anyhow::Result<Counts> {
     let manual = fs::read_to_string(MANUAL).context(MANUAL)?;
+    let section = manual.lines().skip_while(|line| *line != "### Round trips");
     let row =
-        manual.lines().rev().find_map(|line| line.strip_prefix(&format!("| {operation} |"))).context("no such row")?;
+        section.filter_map(|line| line.strip_prefix(&format!("| {operation} |"))).nth(table).context("no such row")?;
     match row.split('|').filter_map(|cell| cell.trim().parse().ok()).collect::<Vec<usize>>()[..] {
         [client, backups, _, _, _] if sets == 1 => Ok([client, backups, 0]),
         [_, _, client, backups, between] => Ok([client, backups, between]),
@@ -358,13 +384,17 @@ fn documented(operation: &str, sets: usize) -> anyhow::Result<Counts> {
     }
 }
 
-fn check_operation(lab: &Lab, name: &str, operation: Operation) -> anyhow::Result<()> {
-    let wanted = documented(name, lab.sets)?;
+fn check_operation(
+    name: &str,
+    (wanted, is_limit): (Counts, bool),
+    measure: impl Fn() -> Measured,
+) -> anyhow::Result<()> {
     for _ in 0..EXPIRED_MAX {
-        let measured = operation(&lab.trial()?)?;
+        let measured = measure()?;
         let counts = measured.counts();
         if !measured.has_expired || counts[0] <= wanted[0] {
-            ensure!(counts == wanted, "it took {counts:?} round trips, not {wanted:?}:\n{}", measured.lines.join("\n"));
+            let fits = counts == wanted || is_limit && counts[0] < wanted[0] && counts[1..] == wanted[1..];
+            ensure!(fits, "it took {counts:?} round trips, not {wanted:?}:\n{}", measured.lines.join("\n"));
             return Ok(());
         }
         say(&format!("{name}: {counts:?} after a cache had expired"));
@@ -373,8 +403,67 @@ fn check_operation(lab: &Lab, name: &str, operation: Operation) -> anyhow::Resul
 }
 
 fn check_counts(case: &Case, sets: usize) -> anyhow::Result<()> {
-    let lab = Lab::start(case, sets)?;
-    OPERATIONS.into_iter().try_for_each(|(name, operation)| check_operation(&lab, name, operation).context(name))
+    let (lab, mut failures) = (Lab::start(case, sets)?, Vec::new());
+    for (table, option) in TABLES.into_iter().enumerate() {
+        for (name, operation) in OPERATIONS {
+            // A directory's home recalls it after a change on another set, and the next lookup may overtake that recall.
+            let is_limit = sets > 1 && option != "loose" && name.starts_with("`rm -rf`");
+            let checked =
+                check_operation(name, (documented(table, name, sets)?, is_limit), || operation(&lab.trial(option)?));
+            failures.extend(checked.err().map(|error| format!("{name}, with -o {option}: {error:#}")));
+        }
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+/// Makes changes in a directory whose names the mount knows, and requires that it sends nothing else.
+fn change_known_names(remote: &Remote<'_>, dir: &Path) -> Measured {
+    let at = |name| dir.join(name);
+    let create = |name| File::create_new(at(name)).and_then(close);
+    let refused = |result: std::io::Result<()>| assert_eq!(result.unwrap_err().kind(), ErrorKind::DirectoryNotEmpty);
+    let steps: [(&str, &dyn Fn() -> std::io::Result<()>); 12] = [
+        ("create", &|| create("a")),
+        ("unlink", &|| fs::remove_file(at("a"))),
+        ("create after an unlink", &|| create("a")),
+        ("rename", &|| fs::rename(at("a"), at("b"))),
+        ("link after a rename", &|| fs::hard_link(at("b"), at("c"))),
+        ("unlink after a link", &|| fs::remove_file(at("b"))),
+        ("mkdir", &|| fs::create_dir(at("d"))),
+        ("rename of a directory", &|| fs::rename(at("d"), at("e"))),
+        ("rmdir after a rename", &|| fs::remove_dir(at("e"))),
+        ("mkdir after an rmdir", &|| fs::create_dir(at("e"))),
+        ("create in a subdirectory", &|| create("e/f")),
+        ("create after a refused rmdir", &|| create("g")),
+    ];
+    let mut last = Measurement { lines: Vec::new(), has_expired: false };
+    for (name, step) in steps {
+        if name.contains("refused") {
+            refused(fs::remove_dir(at("e")));
+        }
+        last = remote.measure(dir, step)?;
+        ensure!(last.counts() == [1, 1, 0], "{name} took {:?} round trips:\n{}", last.counts(), last.lines.join("\n"));
+    }
+    Ok(last)
+}
+
+#[test]
+fn on_one_set_a_change_of_a_known_name_takes_two_round_trips() {
+    case(NEEDS, |case| {
+        let lab = Lab::start(case, 1)?;
+        let (made, listed) = (lab.trial(TABLES[0])?, lab.trial(TABLES[0])?);
+        made.on_new_mount(|remote| {
+            let dir = made.dir.join("new");
+            fs::create_dir(&dir).at(&dir)?;
+            change_known_names(remote, &dir).context("in a new directory")
+        })?;
+        listed.file()?;
+        listed.on_new_mount(|remote| {
+            list(&listed.dir)?;
+            change_known_names(remote, &listed.dir).context("in a listed directory")
+        })?;
+        Ok(())
+    });
 }
 
 #[test]
@@ -391,7 +480,7 @@ fn operations_on_three_sets_take_the_documented_round_trips() {
 fn a_listing_does_not_make_an_exclusive_create_fail() {
     case(MOUNT, |case| {
         let lab = Lab::start(case, 1)?;
-        let trial = lab.trial()?;
+        let trial = lab.trial("loose")?;
         fill(&trial)?;
         let _remote = trial.mount()?;
         let path = last_of_a_listing(&trial)?;
