@@ -20,7 +20,7 @@ use brickfs_client::records::Records;
 use brickfs_client::volume::Volume;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::writeback::Failures;
-use brickfs_mount::{Fs, Inheritance, TIMEOUT};
+use brickfs_mount::{ATTRIBUTE_TIMEOUT, Fs, Inheritance, TIMEOUT};
 use fuser::{INodeNo, Session};
 use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::process::CommandExt as _;
@@ -226,6 +226,8 @@ fn resume(plan: &MountPlan, mut point: MountPoint, worker: &Worker, handover: &H
     let volume =
         restart::persist(plan, &worker.device, exit_code, || Some(Volume::restore(&inheritance.records, None)))?;
     let (fs, shifts, filesystem) = assemble(plan, &volume, host, root);
+    // The handshake ends the dead worker's leases, and only that worker knew which attributes the kernel has under them.
+    std::thread::sleep(2 * ATTRIBUTE_TIMEOUT);
     volume.resume(&fs.inherit(Box::new(ledger), inheritance))?;
     restart::persist(plan, &worker.device, exit_code, || {
         restart::apply_releases(&worker.device, &fs, &volume);

@@ -6,23 +6,23 @@ set -Eeuo pipefail
 trap 'echo "FAILED at line $LINENO: $BASH_COMMAND" >&2' ERR
 
 playground=/disk/playground
-files=40
+count=40
 
 mount_volume() {
   mkdir "/mnt/$1"
   brickfs localhost:/demo "/mnt/$1" -o "poll=off,socket=$playground/node-1/brickd.sock${2:-}" --log-file "/tmp/$1.log"
 }
 
-# Keeps testing each file in turn, by its descriptor and by its path, until its change has returned.
+# Keeps testing the sticky bit of each directory in turn, by its descriptor and by its path, until its change has returned.
 watch() {
   local number is_changed
-  for ((number = 0; number < files; number++)); do
+  for ((number = 0; number < count; number++)); do
     exec 3<"/mnt/reader/$number"
     is_changed=""
     while [ -z "$is_changed" ]; do
       [ ! -e "/tmp/changed-$number" ] || is_changed=yes
-      [ -x /proc/self/fd/3 ] || [ -z "$is_changed" ] || echo "descriptor of $number" >>/tmp/stale
-      [ -x "/mnt/reader/$number" ] || [ -z "$is_changed" ] || echo "path of $number" >>/tmp/stale
+      [ -k /proc/self/fd/3 ] || [ -z "$is_changed" ] || echo "descriptor of $number" >>/tmp/stale
+      [ -k "/mnt/reader/$number" ] || [ -z "$is_changed" ] || echo "path of $number" >>/tmp/stale
     done
   done
 }
@@ -45,8 +45,8 @@ echo "200 calls of stat have taken $upcalls upcalls"
 [ "$upcalls" -ge 600 ]
 [ "$upcalls" -lt 700 ]
 
-for ((number = 0; number < files; number++)); do
-  : >"/mnt/writer/$number"
+for ((number = 0; number < count; number++)); do
+  mkdir "/mnt/writer/$number"
 done
 readers=()
 for niceness in 0 0 10 10; do
@@ -54,9 +54,9 @@ for niceness in 0 0 10 10; do
   readers+=($!)
   renice -n "$niceness" -p $!
 done
-for ((number = 0; number < files; number++)); do
+for ((number = 0; number < count; number++)); do
   sleep 0.05
-  chmod +x "/mnt/writer/$number"
+  chmod +t "/mnt/writer/$number"
   : >"/tmp/changed-$number"
 done
 for reader in "${readers[@]}"; do

@@ -3,7 +3,7 @@
 //!
 //! FLUSH carries the owner whose POSIX locks end. What is left at the last close belonged to the open file. A program that
 //! gets a lock sees everything that was written under it elsewhere, because the kernel's outdated pages are dropped first.
-//! From the first lock on, the kernel caches no names and attributes of the directory's other files (`tables`).
+//! From the first lock on, the kernel caches no names and no unleased attributes of the directory's other files (`tables`).
 
 use crate::changes::{Operation, Origin};
 use crate::fs::Fs;

@@ -130,6 +130,7 @@ impl State {
         self.tables.forget(ino, count);
         // The kernel is short of memory, or was told to drop its caches.
         if let Some(object) = object.filter(|_| self.tables.object(ino).is_none()) {
+            self.revoke_timeout_of(ino);
             if !is_retired {
                 self.tables.cache().forget(object.gfid);
             }

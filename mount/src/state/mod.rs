@@ -19,6 +19,7 @@ pub use listings::Fill;
 pub use opens::{Reopen, plain_open};
 pub use pages::{Notice, Order};
 pub use requests::{Answered, Flight, Route, Submission};
+pub use timeouts::ATTRIBUTE_TIMEOUT;
 
 use crate::backend::Backend;
 use crate::changes::{Changes, History};

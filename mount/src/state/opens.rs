@@ -35,6 +35,7 @@ impl State {
     pub fn add_descriptor(&mut self, caller: Caller, object: ObjectRef, flags: i32) -> Opened {
         let (gfid, file) = (object.gfid, OpenFile::new(object, flags, caller.unattended()));
         self.contents.opened(&gfid, caller);
+        self.revoke_timeout_of(self.tables.ino(&gfid));
         if file.is_cached() && self.pages.opened(gfid, self.holds.heard(&gfid)) {
             self.tables.trust_size(&gfid);
         }

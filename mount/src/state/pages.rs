@@ -158,6 +158,7 @@ impl Pages {
 /// Asking for notices.
 impl State {
     pub(super) fn notify(&mut self, lane: Lane, ino: u64, order: Order, done: Option<Wake>) {
+        self.begin_blocking_notice();
         let notice = Notice { lane, ino, order, done };
         if notice.is_drop() {
             *self.pages.due.entry(ino).or_default() += 1;
@@ -274,6 +275,7 @@ impl State {
 
     /// The kernel has carried out an order.
     pub fn end_notice(&mut self, notice: &Notice) {
+        self.end_blocking_notice();
         if let (Order::Invalidate, Some(object)) = (&notice.order, self.tables.object(notice.ino)) {
             self.pages.cached.entry(object.gfid).and_modify(Cached::dropped_unasked);
         }

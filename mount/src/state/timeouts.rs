@@ -19,14 +19,14 @@ use super::State;
 use crate::consistency::Consistency;
 use crate::kernel::{Lane, NO_PAGES, Told};
 use brickfs_client::mistakes::Mistake;
-use brickfs_common::attr::{Kind, without_suidgid};
+use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::ids::SetId;
 use brickfs_common::leases::TERM;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Two ticks of the coarsest kernel clock.
-const TIMEOUT: Duration = Duration::from_millis(20);
+/// For how long the kernel keeps leased attributes: two ticks of its coarsest clock.
+pub const ATTRIBUTE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The rest of the term has to include the mount's next tick. A term is renewed when half of it is left.
 const TERM_LEFT_MIN: Duration = Duration::from_millis(400);
 /// Most granted inodes. They are invalidated under the mount's lock.
@@ -42,12 +42,14 @@ pub struct Timeouts {
     missed: BTreeMap<u64, (SetId, Instant)>,
     /// `Cache::last_own_change` at the last check.
     own_change: u64,
+    /// The notifications that have not returned.
+    notices: usize,
 }
 
 impl Timeouts {
     pub fn new(consistency: Consistency) -> Timeouts {
         let is_on = consistency == Consistency::Coherent;
-        Timeouts { is_on, granted: BTreeMap::new(), missed: BTreeMap::new(), own_change: 0 }
+        Timeouts { is_on, granted: BTreeMap::new(), missed: BTreeMap::new(), own_change: 0, notices: 0 }
     }
 }
 
@@ -55,32 +57,39 @@ impl State {
     /// For how long the kernel may cache the attributes that a thread gets for a lookup or a stat.
     pub fn attribute_timeout(&mut self, thread: u32, told: &Told) -> Duration {
         if self.timeouts.is_on && self.host.can_drop_attributes() && self.grant_timeout(thread, told) {
-            TIMEOUT
+            ATTRIBUTE_TIMEOUT
         } else {
             told.ttl
         }
     }
 
     fn grant_timeout(&mut self, thread: u32, Told { ino, attr, .. }: &Told) -> bool {
-        // A lookup of another name could create a hard link's inode again after its invalidation.
-        let is_plain = attr.kind == Kind::Directory || attr.nlink == 1 && without_suidgid(attr.perm).is_none();
-        let is_idle = self.changes.backlog_len() == 0 && !self.changes.is_busy(*ino);
         let now = self.awake_now();
-        let lease = self.tables.cache_view().lease_on(attr, now).filter(|_| is_plain && is_idle);
+        let lease = self.tables.cache_view().lease_on(attr, now);
         let Some(inode) = self.tables.inodes().get_mut(*ino) else { return false };
-        let Some((lease, set)) = lease else {
-            inode.settled.forget();
+        let is_settled = inode.settled.repeats(thread, lease.map(|(id, _)| id), attr);
+        let Some((_, set)) = lease.filter(|_| is_settled || Mistake::TrustsFirstReply.is_planted()) else {
             return false;
         };
-        let is_settled = inode.settled.repeats(thread, lease, attr) || Mistake::TrustsFirstReply.is_planted();
-        if !is_settled || !self.tables.cache_view().is_running(set, now + TERM_LEFT_MIN) {
+        if !self.may_invalidate(*ino, attr) || !self.tables.cache_view().is_running(set, now + TERM_LEFT_MIN) {
             return false;
         }
         if self.timeouts.granted.len() >= GRANTED_MAX {
             self.revoke_timeouts();
         }
         self.timeouts.granted.insert(*ino, set);
+        self.tables.inodes().get_mut(*ino).into_iter().for_each(|inode| inode.settled.note_timeout());
         true
+    }
+
+    /// Whether an invalidation of an inode will be safe, and certain to take effect.
+    fn may_invalidate(&self, ino: u64, attr: &Attr) -> bool {
+        // A lookup of another name could create a hard link's inode again after its invalidation.
+        let is_plain = attr.kind == Kind::Directory || attr.nlink == 1 && without_suidgid(attr.perm).is_none();
+        // The kernel ignores the end of a file that a short read shows if an invalidation has crossed it, and returns zeros.
+        let is_closed = !self.holds.has_descriptor(&attr.gfid);
+        let is_idle = self.changes.backlog_len() == 0 && !self.changes.is_busy(ino) && self.timeouts.notices == 0;
+        is_plain && is_closed && is_idle
     }
 
     /// The time, after the terms have ended if the machine was suspended.
@@ -98,15 +107,39 @@ impl State {
         }
     }
 
+    /// A notification is about to be sent that may wait for a request. An unmount waits for it, and an invalidation would wait
+    /// for the unmount with the mount's lock held, so the two must not overlap.
+    pub(super) fn begin_blocking_notice(&mut self) {
+        self.revoke_timeouts();
+        self.timeouts.notices += 1;
+    }
+
+    pub(super) fn end_blocking_notice(&mut self) {
+        self.timeouts.notices -= 1;
+    }
+
     /// Invalidates the attributes of all granted inodes. It has to precede the end of their terms in the cache.
     pub(super) fn revoke_timeouts(&mut self) {
-        if self.timeouts.granted.is_empty() && self.timeouts.missed.is_empty() {
-            return;
+        if !self.timeouts.granted.is_empty() || !self.timeouts.missed.is_empty() {
+            let granted = std::mem::take(&mut self.timeouts.granted);
+            self.revoke(granted);
         }
+    }
+
+    /// The same for one inode that is being opened, or that the kernel has forgotten.
+    pub(super) fn revoke_timeout_of(&mut self, ino: u64) {
+        let granted = self.timeouts.granted.remove_entry(&ino);
+        if granted.is_some() || self.timeouts.missed.contains_key(&ino) {
+            self.revoke(granted);
+        }
+    }
+
+    /// Invalidates these inodes and the missed ones.
+    fn revoke(&mut self, granted: impl IntoIterator<Item = (u64, SetId)>) {
         let (now, mut inodes) = (self.awake_now(), std::mem::take(&mut self.timeouts.missed));
         // After a restart the kernel's count of lookups may be below ours, and then the inode is never forgotten.
         inodes.retain(|_, (_, since)| now < *since + TERM);
-        inodes.extend(std::mem::take(&mut self.timeouts.granted).into_iter().map(|(ino, set)| (ino, (set, now))));
+        inodes.extend(granted.into_iter().map(|(ino, set)| (ino, (set, now))));
         inodes.retain(|ino, (set, _)| self.misses_inode(*ino, *set));
         self.backend.hold_acknowledgements(!inodes.is_empty() && !Mistake::IgnoresMissedInode.is_planted());
         self.timeouts.missed = inodes;
@@ -123,6 +156,6 @@ impl State {
             self.host.schedule(Lane::Invalidations, Box::new(move |kernel| kernel.drop_pages(ino, NO_PAGES)));
             return false;
         }
-        !self.host.drop_attributes(ino)
+        self.timeouts.notices > 0 || !self.host.drop_attributes(ino)
     }
 }

@@ -88,6 +88,11 @@ impl Holds {
         true
     }
 
+    /// Whether a file has a descriptor, or is about to get one.
+    pub fn has_descriptor(&self, gfid: &Gfid) -> bool {
+        self.held.get(gfid).is_some_and(|held| held.handles > 0)
+    }
+
     /// Whether the brick counts an object as open.
     pub fn is_open_on_brick(&self, gfid: &Gfid) -> bool {
         self.held.get(gfid).is_some_and(|held| held.brick_opens > 0)

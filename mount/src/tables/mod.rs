@@ -3,12 +3,12 @@
 //!
 //! What may be told to the kernel: attributes that were decided after the mount's own last change of the
 //! object, and never older ones than the kernel has been told. Both are kept apart by a count of own
-//! changes (`Asked::clock`) and by ctime, which the home never sets back. The kernel may keep an answer only
-//! with `-o loose`, for one second from when the request was sent.
+//! changes (`Asked::clock`) and by ctime, which the home never sets back. The kernel may keep an answer that no
+//! lease covers only with `-o loose`, for one second from when the request was sent.
 //!
 //! Where programs lock files they may do so on several mounts, and a lock guards more than its file: sqlite looks for a
 //! journal beside the database that it has locked, and repairs the database with it. So in a directory with a locked
-//! file nothing that is told of other files holds for any time.
+//! file nothing that is told of other files holds for any time, except under a lease (`state::timeouts`).
 
 pub mod appends;
 pub mod cached;
@@ -344,7 +344,8 @@ impl Tables {
     /// A file gets its first descriptor that goes through pages: no drop has run beside what the kernel was told last.
     pub fn trust_size(&mut self, gfid: &Gfid) {
         let ino = self.ino(gfid);
-        self.inodes.get_mut(ino).into_iter().for_each(|inode| inode.size.trust());
+        let inode = self.inodes.get_mut(ino).filter(|inode| !inode.settled.is_in_doubt());
+        inode.into_iter().for_each(|inode| inode.size.trust());
     }
 
     /// The version of a file's cached pages.

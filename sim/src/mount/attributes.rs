@@ -1,8 +1,9 @@
 //! A model of the kernel's cache of attributes.
 //!
 //! The caller stores a reply when it wakes up, and the timeout starts then. The reply is discarded if the inode has been
-//! updated or invalidated since the request was sent. A real `stat` then shows the stored attributes. The model does that
-//! only after `Host::drop_attributes`, because no file system can keep two concurrent replies from discarding each other.
+//! updated or invalidated since the request was sent. A permission check then uses the stored attributes. The model
+//! shows those to the program, but only after `Host::drop_attributes`, because no file system can keep two concurrent replies
+//! from discarding each other.
 
 use brickfs_common::attr::Attr;
 use std::collections::BTreeMap;

@@ -132,3 +132,52 @@ fn a_strict_mount_gives_the_kernel_no_timeout() {
         assert!(!warm_up(stage, &mount, stage.create(FILE)));
     });
 }
+
+#[test]
+fn an_open_file_has_no_timeout() {
+    play(volume(1, 1), |stage| {
+        let (mount, file) = cached_file(stage);
+        let (hits, open) = (stage.cluster.counted(Event::KernelHit), stage.block_on(mount.open(file, libc::O_RDONLY)));
+        warm_up(stage, &mount, file);
+        assert_eq!(stage.cluster.counted(Event::KernelHit), hits);
+        stage.block_on(mount.close(open.unwrap())).unwrap();
+        assert!(warm_up(stage, &mount, file));
+    });
+}
+
+#[test]
+fn no_timeout_is_outstanding_while_a_notification_is() {
+    play(volume(1, 1), |stage| {
+        let (mount, file) = cached_file(stage);
+        let other = stage.create((ROOT, "other"));
+        let [_reader, appender] = [libc::O_RDONLY, libc::O_WRONLY | libc::O_APPEND]
+            .map(|flags| stage.block_on(mount.open(other, flags)).unwrap());
+        mount.delay_notifications(Duration::from_millis(200));
+        // The append drops the reader's pages before it returns.
+        let hits = stage.cluster.counted(Event::KernelHit);
+        let stats = async {
+            sleep(Duration::from_millis(100)).await;
+            for _ in 0..5 {
+                mount.stat(file).await.unwrap();
+            }
+        };
+        stage.block_on(async { futures::join!(mount.write(appender, 0, NEW), stats) }).0.unwrap();
+        assert_eq!(stage.cluster.counted(Event::KernelHit), hits);
+        assert!(warm_up(stage, &mount, file));
+    });
+}
+
+#[test]
+fn a_recall_is_acknowledged_at_once_after_the_kernel_has_forgotten_a_missed_inode() {
+    play(volume(1, 1), |stage| {
+        let other = stage.create((ROOT, "other"));
+        let (mount, file) = cached_file(stage);
+        let (ino, start) = (mount.fs.count_lookup(file), stage.cluster.clock.elapsed());
+        size(stage, &mount, other);
+        mount.evict(file);
+        stage.block_on(mount.change(mkdir((ROOT, "directory")))).unwrap();
+        mount.fs.forget(ino, u64::MAX);
+        stage.block_on(write_elsewhere(stage, other));
+        assert!(stage.cluster.clock.elapsed() - start < Duration::from_millis(2 * SHORTLY));
+    });
+}

@@ -8,7 +8,7 @@ use brickfs_tests::eventually::eventually;
 use brickfs_tests::needs::{MOUNT, is_soak};
 use std::fs::{self, File, Permissions};
 use std::io::Read as _;
-use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use std::time::Duration;
 const OLD_MODE: u32 = 0o755;
 const NEW_MODE: u32 = 0o700;
 const READERS: i32 = 6;
+const WITHIN: Duration = Duration::from_secs(60);
 
 /// The requests that the kernel sends for each of many calls of `stat a/b/f`, sorted.
 fn upcalls_of_stat(cluster: &Cluster, option: &str) -> anyhow::Result<Vec<usize>> {
@@ -66,7 +67,8 @@ impl Watch {
         // Half of the threads wake up late.
         rustix::process::setpriority_process(Some(rustix::thread::gettid()), reader % 2 * 10)?;
         for (number, path) in self.paths.iter().enumerate() {
-            let file = File::open(path).at(path)?;
+            // An open file gets no timeout.
+            let file = File::options().read(true).custom_flags(libc::O_PATH).open(path).at(path)?;
             while self.current.load(Ordering::SeqCst) == number {
                 let is_changed = self.changed.load(Ordering::SeqCst) > number;
                 let modes = [file.metadata()?, fs::metadata(path).at(path)?].map(|it| it.mode() & 0o777);
@@ -79,7 +81,7 @@ impl Watch {
 
     fn wait_for_looks(&self) -> anyhow::Result<()> {
         let wanted = self.looks.load(Ordering::SeqCst) + 50;
-        eventually("the readers go on", Duration::from_secs(60), || self.looks.load(Ordering::SeqCst) >= wanted)
+        eventually("the readers go on", WITHIN, || self.looks.load(Ordering::SeqCst) >= wanted)
     }
 
     /// Each object is changed once, because it then gets no lease for 2 s.
@@ -115,6 +117,42 @@ fn cached_attributes_are_not_stale_while_readers_compete_for_the_cpus() {
             changed
         })?;
         say(&format!("{} looks", watch.looks.load(Ordering::SeqCst)));
+        mount.unmount()
+    });
+}
+
+/// Reads a file from its server until it is empty, and counts the reads.
+fn read_until_empty(path: &Path, reads: &AtomicUsize) -> anyhow::Result<()> {
+    let (file, mut buffer) = (File::open(path).at(path)?, [0; 4096]);
+    loop {
+        file.metadata()?;
+        rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        let count = file.read_at(&mut buffer, 0)?;
+        ensure!(!buffer[..count].contains(&0), "{path:?} has zeros that nobody wrote");
+        if count == 0 {
+            return Ok(());
+        }
+        reads.fetch_add(1, Ordering::SeqCst);
+    }
+}
+
+/// The kernel ignores the end of a file that a short read shows, if an invalidation has crossed the read.
+#[test]
+fn a_reader_gets_no_zeros_when_another_mount_truncates_its_file() {
+    case(MOUNT, |case| {
+        let cluster = Cluster::in_memory(case)?;
+        let mount = cluster.second_mount("reader", &[])?;
+        for name in (0..30).map(|number: u32| number.to_string()) {
+            let (written, read, reads) = (cluster.mount().join(&name), mount.path().join(&name), AtomicUsize::new(0));
+            // The mount keeps a smaller file in its own cache.
+            fs::write(&written, vec![1; 300_000]).at(&written)?;
+            std::thread::scope(|scope| {
+                let reader = scope.spawn(|| read_until_empty(&read, &reads));
+                let has_read = eventually("the reader reads", WITHIN, || reads.load(Ordering::SeqCst) >= 5);
+                File::create(&written).at(&written)?;
+                reader.join().map_err(|_| anyhow!("the reader panicked"))?.and(has_read)
+            })?;
+        }
         mount.unmount()
     });
 }
