@@ -52,11 +52,14 @@ pub struct OwnChanges {
     changed_at: Vec<u64>,
     /// The latest of those times.
     last_change: u64,
+    /// Like `changed_at`, without the beginnings of changes.
+    ended_at: Vec<u64>,
 }
 
 impl OwnChanges {
     pub fn new() -> OwnChanges {
-        OwnChanges { clock: 0, in_flight: BTreeMap::new(), changed_at: vec![0; BUCKETS + 2], last_change: 0 }
+        let [changed_at, ended_at] = [(); 2].map(|()| vec![0; BUCKETS + 2]);
+        OwnChanges { clock: 0, in_flight: BTreeMap::new(), changed_at, last_change: 0, ended_at }
     }
 
     /// Returns a time that is later than all earlier ones.
@@ -67,6 +70,11 @@ impl OwnChanges {
 
     /// Outdates the replies to all earlier requests.
     pub fn touch(&mut self, subject: Subject) {
+        self.note(subject);
+        self.ended_at[subject.bucket()] = self.clock;
+    }
+
+    fn note(&mut self, subject: Subject) {
         let clock = self.tick();
         (self.changed_at[subject.bucket()], self.last_change) = (clock, clock);
         self.in_flight.entry(subject).and_modify(|changes| changes.touched = clock);
@@ -74,7 +82,7 @@ impl OwnChanges {
 
     pub fn begin(&mut self, subject: Subject) {
         self.in_flight.entry(subject).or_default().count += 1;
-        self.touch(subject);
+        self.note(subject);
     }
 
     /// Ends a change that was sent at `sent`. Returns whether it overlapped no other, so that its reply shows the result.
@@ -94,6 +102,11 @@ impl OwnChanges {
 
     pub fn is_in_flight(&self, subject: Subject) -> bool {
         self.in_flight.contains_key(&subject)
+    }
+
+    /// Whether all changes of the subject since that time are still in flight.
+    pub fn has_none_ended_since(&self, subject: Subject, clock: u64) -> bool {
+        self.ended_at[subject.bucket()] < clock
     }
 
     /// Whether no change of the subject has been in flight since that time.

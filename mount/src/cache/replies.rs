@@ -220,7 +220,9 @@ impl Cache {
                 }
                 // A first page without a grant may lack names that the set could not read.
                 let is_whole = *after != 0 || arrival.grants.contains_key(&LeaseKey::Names(first));
-                if is_whole && self.is_certain(arrival, Subject::Object(first)) {
+                // A create often follows the lookup that has started a listing. Whether or not the page shows such a change,
+                // its names get no answers until it ends, and then it updates or drops the listing.
+                if is_whole && self.changes.has_none_ended_since(Subject::Object(first), ticket.clock) {
                     let times = (ticket.clock, self.changes.tick());
                     self.update_share(arrival, (first, ticket.set), |it| it.add_page(*after, (entries, *end), times));
                 }

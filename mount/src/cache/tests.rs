@@ -234,6 +234,25 @@ fn a_reply_that_overlaps_an_own_change_is_not_stored() {
 }
 
 #[test]
+fn a_listing_that_arrives_during_an_own_change_is_updated_by_it() {
+    let (created, failed) = (with(file(2)), FopReply::failed(0, Errno::EIO));
+    for (change, reply, expected) in [
+        (create("b"), created, [Some(true), Some(true), Some(false)]),
+        (unlink("a"), FopReply::done(0), [Some(false); 3]),
+        (create("b"), failed, [Some(true), None, None]),
+    ] {
+        let mut mount = Mount::strict();
+        mount.recall(NAMES);
+        let (listing, changing) = (mount.begin(&list(0)), mount.begin(&change));
+        mount.cache.finish(listing, &page(Some("a"), true), &[NAMES]);
+        let changed = Fop::Lookup { parent: ROOT, name: changed_names(&change)[0].1.clone() };
+        assert_eq!([mount.reply(&changed), mount.reply(&list(0))], [None, None]);
+        mount.cache.finish(changing, &reply, &[lease(2)]);
+        assert_eq!(mount.exist(["a", "b", "c"]), expected, "{change:?}");
+    }
+}
+
+#[test]
 fn the_reply_to_a_change_is_stored_unless_another_change_overlaps_it() {
     let mut mount = Mount::strict();
     for ticket in [mount.begin(&chmod(1)), mount.begin(&chmod(1))] {
