@@ -34,6 +34,23 @@ pub(super) struct Schedule {
     tried_with: Option<(u64, u64)>,
 }
 
+impl Schedule {
+    /// Begins a round unless the pause after the last one is running. A snapshot does not wait for the longer pause after a
+    /// futile round.
+    fn begin_round(&mut self, progress: (u64, u64), now_ms: u64) -> bool {
+        if now_ms < self.resumes_at_ms {
+            return false;
+        }
+        self.tried_with = (self.count > 0).then_some(self.began_with);
+        let extra_ms = (self.count * PAUSE_PER_CHUNK_MS).min(PAUSE_MAX_MS);
+        if progress == self.began_with && now_ms < self.resumes_at_ms + extra_ms {
+            return false;
+        }
+        (self.count, self.began_with) = (0, progress);
+        true
+    }
+}
+
 /// Reports the next marks of this brick.
 pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
     let Some(replica) = engine.replication.replica.as_deref_mut() else { return };
@@ -41,16 +58,8 @@ pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
     let (now_ms, has_sources) = (replica.now_ms(), replica.is_in_sync() && can_help);
     let progress = (replica.member.map().epoch, engine.store.checksums().repaired_pieces());
     let schedule = &mut replica.compares.repairs.schedule;
-    if schedule.reported.is_none() {
-        let is_futile = progress == schedule.began_with;
-        let extra_ms = if is_futile { (schedule.count * PAUSE_PER_CHUNK_MS).min(PAUSE_MAX_MS) } else { 0 };
-        if now_ms < schedule.resumes_at_ms + extra_ms {
-            return;
-        }
-        schedule.tried_with = (schedule.count > 0).then_some(schedule.began_with);
-        (schedule.count, schedule.began_with) = (0, progress);
-    }
-    if !has_sources {
+    let is_in_round = schedule.reported.is_some() || schedule.begin_round(progress, now_ms);
+    if !is_in_round || !has_sources {
         return;
     }
     let mut next = BTreeSet::new();
@@ -106,5 +115,19 @@ async fn work(shard: impl Shard, set: SetId) {
         if let Err(error) = repair_chunk(&shard, set, chunk).await {
             tracing::debug!(%set, ?chunk, "a repair is postponed: {error}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_futile_round_counts_as_tried_before_its_long_pause() {
+        let progress = (1, 0);
+        let mut schedule = Schedule { count: 1_000, began_with: progress, resumes_at_ms: 5, ..Schedule::default() };
+        assert!(!schedule.begin_round(progress, 5));
+        assert_eq!(schedule.tried_with, Some(progress));
+        assert!(schedule.begin_round(progress, 5 + PAUSE_MAX_MS));
     }
 }
