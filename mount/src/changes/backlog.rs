@@ -313,6 +313,16 @@ impl<W> Backlog<W> {
         objects.into_iter().flat_map(of_object).collect()
     }
 
+    /// A directory has been renamed, so the changes below it have these further directories above them.
+    pub fn note_move(&mut self, moved: Gfid, above: &[Gfid]) {
+        let places = self.slots.values_mut().map(|slot| &mut slot.entry.place);
+        for place in places.filter(|place| place.directories.contains(&moved)) {
+            place.directories.extend(above);
+            place.directories.sort_unstable();
+            place.directories.dedup();
+        }
+    }
+
     /// Makes the thread `pid` wait until `blocks` is false. The caller has checked that it is true.
     pub fn wait(&mut self, (claims, before): (Option<Claims>, u64), (pid, since): (u32, Instant), answer: W) {
         self.waits.push(Wait { claims, before, pid, since, answer });

@@ -405,6 +405,11 @@ impl<W> Changes<W> {
         self.backlog.len()
     }
 
+    /// See `Backlog::note_move`.
+    pub fn note_move(&mut self, moved: Gfid, above: &[Gfid]) {
+        self.backlog.note_move(moved, above);
+    }
+
     pub fn is_backlog_full(&self, now: Instant) -> bool {
         self.backlog.is_full(now)
     }

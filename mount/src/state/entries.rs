@@ -110,8 +110,17 @@ impl State {
         }
         if reply.result.is_ok() {
             self.tables.renamed(old, new, exchanges);
+            [old, new].into_iter().for_each(|key| self.move_queued_changes(key));
         }
         [&reply.parent, &reply.new_parent, &reply.attr].into_iter().for_each(|attr| self.learn(attr.as_ref(), *asked));
+    }
+
+    /// Changes below a directory may have been queued while its rename to this name was in flight.
+    fn move_queued_changes(&mut self, key: DentryKey) {
+        let moved = self.tables.find(key).and_then(|ino| self.tables.object(ino));
+        if let Some(moved) = moved.filter(|_| self.changes.backlog_len() > 0) {
+            self.changes.note_move(moved.gfid, &self.tables.path_of(moved.gfid).1);
+        }
     }
 
     /// Marks a name's directory and object as changed, and returns the object.

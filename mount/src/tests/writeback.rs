@@ -158,6 +158,20 @@ fn a_rename_waits_only_for_what_it_depends_on() {
 }
 
 #[test]
+fn a_rename_waits_for_a_change_that_an_earlier_rename_has_moved_below_it() {
+    let (rig, top) = private();
+    let [old, new] = ["old", "new"].map(|name| rig.start_mkdir(top, name).take().unwrap().ino);
+    let sub = rig.start_mkdir(old, "sub").take().unwrap().ino;
+    rig.rounds();
+    let first = rig.start_rename((old, "sub"), (new, "sub"));
+    rig.private_file(sub, "late");
+    assert!(matches!(rig.answer(done()), Fop::Rename { .. }) && first.take().is_ok());
+    let _second = rig.start_rename((top, "new"), (top, "final"));
+    assert_eq!(rig.rounds_without("late"), "Make");
+    assert_eq!(rig.rounds_without(""), "Rename");
+}
+
+#[test]
 fn a_rename_follows_the_times_of_an_open_file_and_the_removal_of_its_new_name() {
     let (rig, top) = private();
     rig.private_file(top, "open");
