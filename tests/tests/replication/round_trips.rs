@@ -421,7 +421,8 @@ fn check_counts(case: &Case, sets: usize) -> anyhow::Result<()> {
 fn change_known_names(remote: &Remote<'_>, dir: &Path) -> Measured {
     let at = |name| dir.join(name);
     let create = |name| File::create_new(at(name)).and_then(close);
-    let refused = |result: std::io::Result<()>| assert_eq!(result.unwrap_err().kind(), ErrorKind::DirectoryNotEmpty);
+    let refused =
+        |result: std::io::Result<()>| assert!(result.is_err_and(|it| it.kind() == ErrorKind::DirectoryNotEmpty));
     let steps: [(&str, &dyn Fn() -> std::io::Result<()>); 12] = [
         ("create", &|| create("a")),
         ("unlink", &|| fs::remove_file(at("a"))),
