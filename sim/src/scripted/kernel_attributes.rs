@@ -168,16 +168,17 @@ fn no_timeout_is_outstanding_while_a_notification_is() {
 }
 
 #[test]
-fn a_recall_is_acknowledged_at_once_after_the_kernel_has_forgotten_a_missed_inode() {
+fn a_missed_inode_that_the_kernel_forgets_delays_a_change_only_until_the_next_tick() {
     play(volume(1, 1), |stage| {
-        let other = stage.create((ROOT, "other"));
         let (mount, file) = cached_file(stage);
         let (ino, start) = (mount.fs.count_lookup(file), stage.cluster.clock.elapsed());
-        size(stage, &mount, other);
         mount.evict(file);
-        stage.block_on(mount.change(mkdir((ROOT, "directory")))).unwrap();
-        mount.fs.forget(ino, u64::MAX);
-        stage.block_on(write_elsewhere(stage, other));
-        assert!(stage.cluster.clock.elapsed() - start < Duration::from_millis(2 * SHORTLY));
+        let forget = async {
+            sleep(Duration::from_millis(SHORTLY)).await;
+            mount.fs.forget(ino, u64::MAX);
+        };
+        stage.block_on(async { futures::join!(write_elsewhere(stage, file), forget) });
+        let waited = (stage.cluster.clock.elapsed() - start).as_millis() as u64;
+        assert!((SHORTLY..250 + SHORTLY).contains(&waited), "{waited} ms");
     });
 }
