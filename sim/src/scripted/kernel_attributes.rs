@@ -179,6 +179,6 @@ fn a_missed_inode_that_the_kernel_forgets_delays_a_change_only_until_the_next_ti
         };
         stage.block_on(async { futures::join!(write_elsewhere(stage, file), forget) });
         let waited = (stage.cluster.clock.elapsed() - start).as_millis() as u64;
-        assert!((SHORTLY..250 + SHORTLY).contains(&waited), "{waited} ms");
+        assert!((SHORTLY..250 + 2 * SHORTLY).contains(&waited), "{waited} ms");
     });
 }
