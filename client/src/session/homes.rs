@@ -12,6 +12,7 @@ use crate::routing::view::VolumeView;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_proto::v1::Op;
 use std::collections::BTreeSet;
 use std::sync::MutexGuard;
 
@@ -98,8 +99,26 @@ pub(super) fn follow_objects(shared: &Session, reply: &FopReply) {
     }
 }
 
+/// Remembers the home that a final reply names, if later calls depend on it.
+pub(super) fn note_answer(shared: &Session, pending: &PendingCall, reply: &FopReply) {
+    note_opened(shared, pending, reply);
+    note_redirected_create(shared, pending, reply);
+}
+
+/// A queued create has been answered. If another set has run it, the mount's further changes of the object still name the set
+/// that it had predicted, which has never heard of the object.
+fn note_redirected_create(shared: &Session, pending: &PendingCall, reply: &FopReply) {
+    let is_create = matches!(pending.call.op(), Op::MakeFile | Op::MakeDirectory | Op::MakeSymlink | Op::MakeRecord);
+    let created = reply.attr.as_ref().filter(|_| is_create && pending.call.queued.is_some() && reply.result.is_ok());
+    // A server passes a call on to another set of its shard by itself.
+    if let Some(attr) = created.filter(|attr| pending.hops > 0 || u32::from(attr.home.0) != pending.call.set) {
+        let object = ObjectRef { gfid: attr.gfid, home: attr.home };
+        shared.peers().iter().for_each(|peers| peers.relocate(&[object], false));
+    }
+}
+
 /// A call has been answered. If it opened a file, later calls have to find the session that counts the open.
-pub(super) fn note_opened(shared: &Session, pending: &PendingCall, reply: &FopReply) {
+fn note_opened(shared: &Session, pending: &PendingCall, reply: &FopReply) {
     let Some(attr) = reply.attr.as_ref().filter(|_| reply.result.is_ok()) else { return };
     let object = ObjectRef { gfid: attr.gfid, home: attr.home };
     let counted_at = match pending.open_effect {

@@ -107,7 +107,7 @@ impl Session {
                     self.quiet.notify_one();
                 }
                 self.ask_for_locks(state, to_ask);
-                homes::note_opened(self, &pending, &reply);
+                homes::note_answer(self, &pending, &reply);
                 if reply.descriptor.is_some() && !self.view.lead(SetId(pending.call.set as u16)).is_alone {
                     reply.descriptor = None; // it was asked for before the set had others, see `placement::Lead`
                 }

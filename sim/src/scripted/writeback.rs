@@ -65,6 +65,22 @@ fn other_clients_wait_for_the_changes_in_a_private_directory() {
 }
 
 #[test]
+fn queued_changes_follow_a_create_that_a_new_set_has_taken() {
+    play(volume(1, 1), |stage| {
+        let mount = mount(stage);
+        let (directory, held) = (private_directory(stage, &mount, (ROOT, "new")), hold_changes(stage, &mount));
+        let names: Vec<String> = (0..12).map(|number| number.to_string()).collect();
+        names.iter().for_each(|name| _ = write_file(stage, &mount, (directory, name), b"data").unwrap());
+        stage.add_set();
+        stage.release(held);
+        stage.block_on(mount.syncfs()).unwrap();
+        let files: Vec<_> = names.iter().map(|name| stage.find((directory, name)).unwrap()).collect();
+        assert!(files.iter().any(|file| file.home == SetId(1)), "the new set has taken no create");
+        files.into_iter().for_each(|file| assert_eq!(stage.read(file), b"data"));
+    });
+}
+
+#[test]
 fn the_first_directory_after_mounting_is_private() {
     play(volume(1, 3), |stage| {
         stage.command(manager::cache_leases("on"));

@@ -252,7 +252,14 @@ impl<'a> Unpacker<'a> {
 
     /// A request for attributes recalls no permit, so it shows what the servers have.
     async fn check_arrived(&self, item: &Item) -> Checked {
-        let found = self.find(Fop::GetAttr { object: item.object }).await;
+        let mut found = self.find(Fop::GetAttr { object: item.object }).await;
+        // The item has the home that the mount predicted, and a set that was added since may have run the create.
+        let map = self.cluster.manager.map().1;
+        for set in map.live_sets() {
+            if found.as_ref().is_err_and(|errno| *errno == Errno::ESTALE) {
+                found = self.find(Fop::GetAttr { object: ObjectRef { home: set.id, ..item.object } }).await;
+            }
+        }
         require(item.is_shown_by(&found), || format!("a sync has succeeded without the queued {item:?}: {found:?}"))
     }
 
