@@ -19,6 +19,7 @@ use brickfs_common::attr::StatFs;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
+use brickfs_common::snapshot::browsing::FEATURE_BROWSING;
 use brickfs_common::writeback::Queued;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
@@ -125,6 +126,19 @@ impl Router {
             first = first.or_with_sets(&options, away, &client);
         }
         Router::over(first, options, client, None)
+    }
+
+    /// See `Volume::browse`. It starts at a node that answers now, so a dead node causes no delay.
+    pub fn browse(&self, snapshot: &str) -> Result<Arc<Router>, ConnectError> {
+        let live = self.all().map(|link| &link.shared).find(|it| it.is_open()).unwrap_or(self.first());
+        let volume = format!("{}@{snapshot}", self.map().name);
+        let options = ConnectOptions { volume, poll: false, ..live.options.clone() };
+        let view = Arc::new(self.client.view.for_sibling());
+        view.extra_features.store(FEATURE_BROWSING, Ordering::Relaxed);
+        let client = Client { id: ClientId(rand::random()), view, numbers: Arc::default() };
+        let first = Session::new(options.clone(), &client, 0);
+        live.node().into_iter().for_each(|node| first.expect(node));
+        Router::over(Link::connect(first)?, options, client, None)
     }
 
     /// Like `connect`, without threads and sockets.

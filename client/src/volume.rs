@@ -57,6 +57,12 @@ impl Volume {
         Router::connect(options, brickfs_common::mirror::FEATURE_MIRROR).map(Volume::over)
     }
 
+    /// Connects to a snapshot of this volume with the same credentials. The snapshot does not count as mounted.
+    #[doc(hidden)]
+    pub fn browse(&self, snapshot: &str) -> Result<Volume, ConnectError> {
+        self.links.browse(snapshot).map(Volume::over)
+    }
+
     /// Connects through a program that runs the sessions itself. `drive` and `poll` are then unnecessary, and `call` and
     /// `shutdown` must not be used. The volume ends when the program drops its tasks.
     #[doc(hidden)]

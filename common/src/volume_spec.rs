@@ -42,6 +42,8 @@ pub const JOB_BUDGET: &str = "job-budget";
 pub const CHANGE_INDEX_MIB: &str = "change-index-mib";
 /// The option that says whether mounts read leased files from backups too.
 pub const REPLICA_READS: &str = "replica-reads";
+/// The option that says whether mounts have a `.snapshots` directory.
+pub const SNAPSHOT_DIRECTORY: &str = "snapshot-directory";
 /// The option that says how long a replica may be down before a spare replaces it.
 pub const SPARE_AFTER: &str = "spare-after";
 /// The options that need cluster version 7.
@@ -205,6 +207,12 @@ pub const OPTIONS: &[OptionSpec] = &[
         kind: THROTTLES,
         default: "normal",
         help: "how much of the time a scrub reads: a tenth, a third, or all of it",
+    },
+    OptionSpec {
+        key: SNAPSHOT_DIRECTORY,
+        kind: OptionKind::Switch,
+        default: "off",
+        help: "show the snapshots, read-only, in the unlisted directory .snapshots at the top of each mount",
     },
     OptionSpec {
         key: SPARE_AFTER,

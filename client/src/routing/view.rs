@@ -117,6 +117,14 @@ fn is_behind(map: &VolumeMap, other: &VolumeMap) -> bool {
 }
 
 impl VolumeView {
+    /// The first view of another client of the same machine and cluster: it knows how to reach the nodes.
+    pub fn for_sibling(&self) -> VolumeView {
+        let Known { nodes, identity_path, credentials, .. } = &*self.read();
+        let (nodes, identity_path, credentials) = (nodes.clone(), identity_path.clone(), credentials.clone());
+        let known = Known { nodes, identity_path, credentials, ..Known::default() };
+        VolumeView { known: RwLock::new(known), ..VolumeView::default() }
+    }
+
     /// Takes over news that are not older than what is known; answers whether they are.
     pub fn take_over(&self, news: &VolumeNews) -> Result<bool, serde_json::Error> {
         let map: VolumeMap = serde_json::from_slice(&news.map_json)?;

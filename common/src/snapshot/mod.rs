@@ -3,6 +3,7 @@
 //! A snapshot consists of an *image* on each brick that was in sync: a frozen copy of the brick. Every attempt to make
 //! images has a number of its own, which names their directories.
 
+pub mod browsing;
 pub mod drained;
 pub mod healing;
 pub mod mirror;

@@ -116,12 +116,13 @@ pub struct SnapshotReport {
 impl From<&VolumeState> for SnapshotReport {
     fn from(volume: &VolumeState) -> SnapshotReport {
         let (snapshots, map) = (&volume.snapshots, volume.map.with_drained());
+        let mounted = super::browsing::mounted(volume);
         let row = |it: &Snapshot| SnapshotRow {
             name: it.name.clone(),
             created_ms: it.created_ms,
             series: Period::of(it),
             copies: it.sets().map(|set| it.copies(&map, set).count()).min().unwrap_or(0),
-            mounted: it.servers.is_some(),
+            mounted: mounted.contains(&it.number),
         };
         let bricks = || map.sets.iter().flat_map(|set| &set.members);
         let pending =

@@ -3,7 +3,7 @@
 //! The released `Series` and `Schedule` know only hours and days. So a weekly or monthly snapshot is stored as a daily one
 //! and recognised by its name, which only the schedule chooses, and the two counts are internal options.
 
-use super::{Failure, SNAPSHOTS_MAX, Schedule, Series, Snapshot};
+use super::{Failure, SNAPSHOTS_MAX, Schedule, Series, Snapshot, browsing};
 use crate::cluster::state::VolumeState;
 use crate::health::{Cause, Fault};
 use serde::{Deserialize, Serialize};
@@ -175,7 +175,8 @@ pub fn due(volume: &VolumeState, now_ms: u64) -> Option<Period> {
 pub(crate) fn expire(volume: &mut VolumeState, period: Period) {
     let kept @ 1.. = Retention::of(volume).count(period) else { return };
     let surplus = snapshots_of(volume, period).rev().skip(kept);
-    let expired: Vec<u64> = surplus.filter(|it| it.servers.is_none()).map(|it| it.number).collect();
+    let mounted = browsing::mounted(volume);
+    let expired: Vec<u64> = surplus.map(|it| it.number).filter(|number| !mounted.contains(number)).collect();
     volume.snapshots.all.retain(|snapshot| !expired.contains(&snapshot.number));
 }
 
@@ -203,9 +204,10 @@ pub(crate) fn expire_for_space(volume: &mut VolumeState, now_ms: u64) {
 
 /// Whether a working schedule would have deleted a snapshot by now.
 fn is_overdue(volume: &VolumeState, snapshot: &Snapshot, now_ms: u64) -> bool {
-    let Some(period) = Period::of(snapshot).filter(|_| snapshot.servers.is_none()) else { return false };
+    let Some(period) = Period::of(snapshot) else { return false };
     let kept = Retention::of(volume).count(period) as u64;
-    kept > 0 && period.index(snapshot.created_ms) + kept <= period.index(now_ms)
+    let is_old = kept > 0 && period.index(snapshot.created_ms) + kept <= period.index(now_ms);
+    is_old && !browsing::mounted(volume).contains(&snapshot.number)
 }
 
 /// The volume's newest snapshot, if it is the next to expire for lack of space. It may be deleted only if that makes room

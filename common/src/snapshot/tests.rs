@@ -117,6 +117,27 @@ fn the_schedule_expires_by_count_and_only_its_own_unmounted_snapshots() {
 }
 
 #[test]
+fn browsing_does_not_keep_the_schedule_from_expiring_a_snapshot() {
+    let mut cluster = Cluster::new(1);
+    cluster.act(SnapshotAction::Schedule(Schedule { hourly: 3, daily: 0, copy: false })).unwrap();
+    for name in ["browsed", "then-mounted", "then-browsed"] {
+        cluster.take(name, Some(Series::Hourly), 0);
+    }
+    let ids: Vec<VolumeId> = cluster.volume().snapshots.all.iter().map(|it| it.id).collect();
+    let browse = |nth: usize| SnapshotAction::Browse { id: ids[nth] };
+    let open = |nth: usize| SnapshotAction::Open { id: ids[nth], away: Vec::new() };
+    for action in [browse(0), browse(1), open(1), open(2), browse(2)] {
+        cluster.act(action).unwrap();
+    }
+    assert!(cluster.volume().snapshots.all.iter().all(|it| it.servers.is_some()));
+    for name in ["a", "b", "c"] {
+        cluster.take(name, Some(Series::Hourly), 0);
+    }
+    assert_eq!(cluster.names(), ["then-mounted", "then-browsed", "a", "b", "c"]);
+    assert!(!cluster.volume().map.has_internal("browsed-snapshots"));
+}
+
+#[test]
 fn only_images_that_the_state_has_known_are_garbage() {
     let mut cluster = Cluster::new(2);
     let (deleted, kept) = (cluster.take("deleted", None, 0), cluster.take("kept", None, 0));

@@ -9,6 +9,7 @@ use crate::manager::raft::Published;
 use crate::manager::ticks::every;
 use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::ids::{NodeId, VolumeId};
+use brickfs_common::snapshot::browsing::can_reopen;
 use brickfs_common::snapshot::serving::with_mounted_snapshots;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -82,6 +83,8 @@ impl Bricks {
                 Step::Stop(volume) if state.volume_by_id(volume).is_some_and(|it| it.started) => {
                     self.host.stop_to_reopen(volume);
                 }
+                // A client may have arrived since the snapshot was found idle.
+                Step::Stop(volume) if can_reopen(state, volume) => self.host.stop_to_reopen(volume),
                 Step::Stop(volume) => self.host.stop_volume(volume),
                 Step::Update(map) => self.host.update_map(state.applied, map),
                 Step::Start(map) => {

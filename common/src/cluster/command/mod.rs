@@ -257,7 +257,7 @@ impl Command {
             }
             Command::Spare(_) => crate::versions::CLUSTER_VERSION_0_5,
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
-                if key == crate::volume_spec::SPARE_AFTER =>
+                if key == crate::volume_spec::SPARE_AFTER || key == crate::volume_spec::SNAPSHOT_DIRECTORY =>
             {
                 crate::versions::CLUSTER_VERSION_0_5
             }

@@ -9,8 +9,8 @@ use crate::ids::{BrickId, NodeId, SetId, VolumeId};
 use crate::membership::transition::SetChange;
 use crate::snapshot::schedule::{self, Period, Retention};
 use crate::snapshot::{ATTEMPTS_MAX, Creation, Holder, SNAPSHOTS_MAX, Schedule, Series, Snapshot, derive_id, healing};
-use crate::snapshot::{drained, is_snapshot_name};
-use crate::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4};
+use crate::snapshot::{browsing, drained, is_snapshot_name};
+use crate::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4, CLUSTER_VERSION_0_5};
 use crate::volume_spec::shorten;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -59,6 +59,8 @@ pub enum SnapshotAction {
     SetAvailable { brick: BrickId, is_available: bool },
     /// Forgets a drained brick with any images that it has.
     DropBrick { brick: BrickId },
+    /// Like `Open`, for a `.snapshots` directory: the snapshot does not count as mounted. Since cluster version 9.
+    Browse { id: VolumeId },
 }
 
 impl SnapshotAction {
@@ -68,6 +70,7 @@ impl SnapshotAction {
             SnapshotAction::DeleteMany { .. } | SnapshotAction::Retain(_) => CLUSTER_VERSION_0_4,
             SnapshotAction::SetAvailable { .. } | SnapshotAction::DropBrick { .. } => CLUSTER_VERSION_0_4,
             SnapshotAction::Healed { .. } | SnapshotAction::Skip { .. } => CLUSTER_VERSION_0_4,
+            SnapshotAction::Browse { .. } => CLUSTER_VERSION_0_5,
             _ => CLUSTER_VERSION_0_3,
         }
     }
@@ -145,6 +148,7 @@ pub(super) fn apply(
         return Err(SnapshotRefusal::Stopped(volume.map.name.clone()).into());
     }
     change(volume, action, now_ms, version >= CLUSTER_VERSION_0_4)?;
+    browsing::prune(volume, if let SnapshotAction::Open { id, .. } = action { Some(*id) } else { None });
     finish_if_ready(volume, version, now_ms)?;
     let new_id = volume.map.id;
     state.clients.values_mut().filter(|client| client.volume == Some(id)).for_each(|it| it.volume = Some(new_id));
@@ -194,11 +198,10 @@ fn change(
         Action::Retain(retention) if retention.total() >= SNAPSHOTS_MAX => return Err(SnapshotRefusal::TooMany),
         Action::Retain(retention) => schedule::set(volume, *retention, now_ms),
         Action::SetAvailable { brick, is_available } => drained::set_available(map, *brick, *is_available),
-        Action::DropBrick { .. } if snapshots.restoring.is_some() => {
+        Action::DropBrick { .. } | Action::Open { .. } | Action::Browse { .. } if snapshots.restoring.is_some() => {
             return Err(SnapshotRefusal::Busy(map.name.clone()));
         }
         Action::DropBrick { brick } => drained::forget(map, *brick),
-        Action::Open { .. } if snapshots.restoring.is_some() => return Err(SnapshotRefusal::Busy(map.name.clone())),
         Action::Lost { number, brick } => {
             let holders = snapshots.all.iter_mut().filter(|it| it.number == *number).flat_map(|it| &mut it.holders);
             // No brick has incarnation 0.
@@ -210,6 +213,7 @@ fn change(
         Action::Open { id, away } => {
             snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.choose_servers(map, away))
         }
+        Action::Browse { id } => browsing::open(volume, *id),
         Action::Close { id } => snapshots.all.iter_mut().filter(|it| it.id == *id).for_each(|it| it.servers = None),
         Action::Restore { name } => return begin_restore(volume, name, now_ms),
         Action::Staged { brick, .. } => {

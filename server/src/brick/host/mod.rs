@@ -57,6 +57,7 @@ use brickfs_common::fop::{Hello, VolumeNews};
 use brickfs_common::ids::{BrickId, ClusterId, GrantKey, NodeId, SetId, VolumeId};
 use brickfs_common::open_files::HAS_PAGED_HANDSHAKES;
 use brickfs_common::quota::report::HAS_QUOTAS;
+use brickfs_common::snapshot::browsing::{self, SNAPSHOT_LIST};
 use brickfs_common::snapshot::serving::add_standbys;
 use brickfs_common::snapshot::split_name;
 use brickfs_common::versions::CLUSTER_VERSION_0_5;
@@ -317,6 +318,10 @@ impl Host {
         }
         if self.context.ways.cluster_version.load(Ordering::Relaxed) >= CLUSTER_VERSION_0_5 {
             Arc::make_mut(&mut map).options.insert(HAS_PAGED_HANDSHAKES.to_owned(), "on".to_owned());
+        }
+        let volume = lock(&self.context.ways.volumes).get(&served.id).cloned();
+        if let Some(list) = volume.and_then(|volume| browsing::encode(&volume)) {
+            Arc::make_mut(&mut map).options.insert(SNAPSHOT_LIST.to_owned(), list);
         }
         if let Some(volume) = split_name(&map.name).1.and_then(|_| self.volume_named(split_name(&map.name).0)) {
             add_standbys(Arc::make_mut(&mut map), &volume.map);

@@ -47,6 +47,14 @@ impl Host {
         (sessions.into_iter().max().unwrap_or(0), leases.into_iter().sum())
     }
 
+    /// Whether a client with a lease lacks all of these feature bits.
+    pub fn has_client_without(&self, id: VolumeId, features: u64) -> bool {
+        let has_one = move |volume: &Volume| {
+            volume.lock().clients.by_id.values().any(|client| client.session > 0 && client.features & features == 0)
+        };
+        self.served(id).is_some_and(|served| served.ask_all(has_one).contains(&Some(true)))
+    }
+
     /// When the mounts of a volume were last heard. `None` if that is not known.
     pub fn contacts(&self, id: VolumeId) -> Option<Contacts> {
         let served = self.served(id)?;

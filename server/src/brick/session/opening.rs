@@ -11,6 +11,7 @@ use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
 use brickfs_common::ids::VolumeId;
 use brickfs_common::lock_proofs::FEATURE_READ_ONLY;
 use brickfs_common::name::Name;
+use brickfs_common::snapshot::browsing::NEWER_ROOT;
 use brickfs_common::versions::{MOUNT_VERSIONS, Versions};
 use brickfs_host::client_lease::client_lease;
 use brickfs_set::Stop;
@@ -125,7 +126,7 @@ async fn find_root(
     let home = home.await.flatten().ok_or(NOT_RESPONDING)?.map_err(|error| error.to_string())?;
     Ok(ObjectRef {
         gfid,
-        home: home.ok_or(format!("the directory {path}, which is this client's root, is newer than the snapshot"))?,
+        home: home.ok_or(format!("the directory {path}, which is this client's root, {NEWER_ROOT}"))?,
     })
 }
 

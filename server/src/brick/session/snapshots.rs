@@ -6,6 +6,7 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::{SnapshotAction, SnapshotRefusal};
 use brickfs_common::fop::Hello;
 use brickfs_common::ids::VolumeId;
+use brickfs_common::snapshot::browsing::{self, FEATURE_BROWSING};
 use brickfs_common::snapshot::split_name;
 use brickfs_common::volume_spec::shorten;
 
@@ -25,14 +26,21 @@ pub(super) async fn open(
     let snapshot = volume.snapshots.find(name).filter(|it| hello.volume_id.is_none_or(|id| id == it.id));
     let snapshot =
         snapshot.ok_or_else(|| SnapshotRefusal::Unknown(volume_name.to_owned(), shorten(name)).to_string())?;
-    if snapshot.servers.is_some() {
+    let is_browsing = hello.features & FEATURE_BROWSING != 0;
+    if snapshot.servers.is_some() && (is_browsing || browsing::mounted(&volume).contains(&snapshot.number)) {
+        if is_browsing && service.host.find_volume(hello).is_err() {
+            // Another node has just opened it. A refusal would cost the client one more of its limited handshakes.
+            (service.catch_up)().await;
+        }
         return Ok(Some(origin));
     }
     let map = volume.map.with_drained();
     if snapshot.sets().any(|set| snapshot.copies(&map, set).next().is_none()) {
         return Err(SnapshotRefusal::Incomplete(name.to_owned()).to_string());
     }
-    let action = SnapshotAction::Open { id: snapshot.id, away: Vec::new() };
+    let id = snapshot.id;
+    let action =
+        if is_browsing { SnapshotAction::Browse { id } } else { SnapshotAction::Open { id, away: Vec::new() } };
     if !service.host.propose(Command::Snapshot { volume: origin, action, now_ms: 0 }).await {
         return Err(format!(
             "snapshot '{name}' cannot be opened during a restore, or while the cluster has no majority"

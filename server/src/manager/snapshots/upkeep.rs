@@ -8,6 +8,7 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::VolumeId;
+use brickfs_common::snapshot::browsing::{self, FEATURE_BROWSING};
 use brickfs_common::snapshot::schedule;
 use brickfs_lifecycle::snapshots::{collect_garbage, find_last_remains, find_missing};
 use brickfs_store::images::{path_of, stubs};
@@ -21,6 +22,8 @@ use tokio::task::JoinHandle;
 const TICK: Duration = Duration::from_secs(5);
 /// A snapshot is closed when it has had no mount for this long.
 const IDLE_FOR: Duration = Duration::from_secs(60);
+/// The same for one that was only browsed. A single command can open all snapshots that way.
+const BROWSED_IDLE_FOR: Duration = Duration::from_secs(4);
 /// How often an image that cannot be deleted is logged.
 const WARN_EVERY: Duration = Duration::from_secs(3_600);
 
@@ -180,13 +183,16 @@ impl Worker {
     }
 
     fn close_idle(&mut self, volume: &VolumeState) {
-        let maps = volume.snapshots.all.iter().filter_map(|snapshot| snapshot.map(&volume.map));
-        let here = maps.filter(|map| map.sets[usize::from(map.root_home.0)].member_on(self.node.id).is_some());
-        let earlier = std::mem::take(&mut self.used);
-        for id in here.map(|map| map.id) {
-            let is_idle = self.bricks.host().clients_and_leases(id).0 == 0;
+        let maps = volume.snapshots.all.iter().filter_map(|it| Some((it.number, it.map(&volume.map)?)));
+        let here = maps.filter(|(_, map)| map.sets[usize::from(map.root_home.0)].member_on(self.node.id).is_some());
+        let (earlier, mounted) = (std::mem::take(&mut self.used), browsing::mounted(volume));
+        for (number, id) in here.map(|(number, map)| (number, map.id)) {
+            // Browsing must not keep a snapshot mounted. It opens the snapshot again after the close.
+            let (ignored, limit) =
+                if mounted.contains(&number) { (FEATURE_BROWSING, IDLE_FOR) } else { (0, BROWSED_IDLE_FOR) };
+            let is_idle = !self.bricks.host().has_client_without(id, ignored);
             match earlier.get(&id).filter(|_| is_idle) {
-                Some(used) if used.elapsed() > IDLE_FOR => self.send(volume, SnapshotAction::Close { id }),
+                Some(used) if used.elapsed() > limit => self.send(volume, SnapshotAction::Close { id }),
                 used => drop(self.used.insert(id, used.copied().unwrap_or_else(Instant::now))),
             }
         }
