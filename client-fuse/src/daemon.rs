@@ -247,7 +247,7 @@ fn assemble(plan: &MountPlan, volume: &Volume, host: Linux, root: ObjectRef) -> 
         fs.use_writeback();
     }
     let shifts = Arc::new(Shifts::new(volume.clone()));
-    let filesystem = Mount::new(fs.clone(), volume, shifts.clone(), plan);
+    let filesystem = Mount::new(fs.clone(), volume, root, shifts.clone(), plan);
     (fs, shifts, filesystem)
 }
 

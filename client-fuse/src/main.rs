@@ -21,6 +21,7 @@ mod record_log;
 mod relay;
 mod restart;
 mod shifts;
+mod snapshots;
 mod unmount_helper;
 mod waiting;
 

@@ -10,14 +10,15 @@ mod short_offsets;
 
 use crate::cli::MountPlan;
 use crate::shifts::Shifts;
+use crate::snapshots::{Node, Snapshots};
 use brickfs_client::volume::Volume;
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::PIECE_BYTES;
+use brickfs_common::fop::{ObjectRef, PIECE_BYTES};
 use brickfs_mount::{BACKGROUND_MAX, Consistency, Fs, Listing};
 use convert::caller;
 use failed_lookups::FailedLookups;
 use file_handles::FileHandles;
-use fuser::{FileHandle, InitFlags, KernelConfig, Request};
+use fuser::{FileHandle, INodeNo, InitFlags, KernelConfig, Request};
 use lock_waits::LockWaits;
 use replies::Reply;
 use short_offsets::ShortOffsets;
@@ -33,6 +34,8 @@ const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 pub struct Mount {
     /// What answers.
     fs: Arc<Fs>,
+    /// What answers for `.snapshots` and everything in it.
+    snapshots: Arc<Snapshots>,
     /// What the threads do between two requests.
     shifts: Arc<Shifts>,
     /// Direct reads and writes of libaio go side by side (FUSE_ASYNC_DIO). The kernel then locks the pages that were read into in
@@ -55,13 +58,14 @@ pub struct Mount {
 
 impl Mount {
     /// A mount that the kernel has not initialised yet.
-    pub fn new(fs: Arc<Fs>, volume: &Volume, shifts: Arc<Shifts>, plan: &MountPlan) -> Mount {
+    pub fn new(fs: Arc<Fs>, volume: &Volume, root: ObjectRef, shifts: Arc<Shifts>, plan: &MountPlan) -> Mount {
         if plan.ino32 {
             fs.use_32_bit_inodes();
         }
         let short_offsets = plan.ino32.then(ShortOffsets::default);
         Mount {
             file_handles: FileHandles::new(&fs, volume, plan),
+            snapshots: Snapshots::new(fs.clone(), volume, root),
             fs,
             shifts,
             async_dio: plan.async_dio,
@@ -116,18 +120,64 @@ impl Mount {
         self.shifts.end_request();
     }
 
-    fn list(&self, req: &Request, fh: FileHandle, (offset, plus): (u64, bool), reply: Box<dyn Listing>) {
+    /// Like `run`, for an operation that changes an inode or the names in it.
+    fn change<T, F>(&self, ino: INodeNo, done: impl Reply<T>, operation: impl FnOnce(Arc<Fs>) -> F + Send + 'static)
+    where
+        F: Future<Output = Result<T, Errno>> + Send + 'static,
+    {
+        if self.is_in_snapshots(ino) { self.answer(done, Err(Errno::EROFS)) } else { self.run(done, operation) }
+    }
+
+    /// Like `run`, for an operation on an inode in `.snapshots`.
+    fn browse<T, F>(&self, done: impl Reply<T>, operation: impl FnOnce(Arc<Snapshots>) -> F + Send + 'static)
+    where
+        F: Future<Output = Result<T, Errno>> + Send + 'static,
+    {
+        self.snapshots.spawn(async move |snapshots| done(operation(snapshots).await));
+        self.shifts.end_request();
+    }
+
+    /// Ends a request that needs no operation.
+    fn answer<T>(&self, done: impl Reply<T>, result: Result<T, Errno>) {
+        done(result);
+        self.shifts.end_request();
+    }
+
+    fn snapshot_node(&self, ino: INodeNo) -> Option<Arc<Node>> {
+        self.snapshots.node(ino.0)
+    }
+
+    fn is_in_snapshots(&self, ino: INodeNo) -> bool {
+        self.snapshot_node(ino).is_some()
+    }
+
+    /// `Fs` gives out the handles of all directories, but a listing in `.snapshots` keeps nothing under its handle.
+    fn list(
+        &self,
+        req: &Request,
+        (ino, fh): (INodeNo, FileHandle),
+        (offset, plus): (u64, bool),
+        reply: Box<dyn Listing>,
+    ) {
         let request = match (&self.short_offsets, &self.file_handles) {
             (Some(offsets), _) => offsets.translate(fh.0, offset, reply),
             (None, Some(handles)) => handles.intercept_listing(req.pid(), fh.0, plus, reply).map(|it| (offset, it)),
             (None, None) => Some((offset, reply)),
         };
-        if let Some((offset, mut reply)) = request {
-            let (fs, caller) = (self.fs.clone(), caller(req));
-            brickfs_mount::spawn(async move {
-                let result = fs.list(caller, fh.0, (offset, plus), &mut *reply).await;
+        let caller = caller(req);
+        match (request, self.snapshot_node(ino)) {
+            (None, _) => {}
+            (Some((offset, mut reply)), Some(node)) => self.snapshots.spawn(async move |snapshots| {
+                let result = snapshots.list(caller, &node, (offset, plus), &mut *reply).await;
                 reply.finish(result);
-            });
+            }),
+            (Some((offset, mut reply)), None) => {
+                let fs = self.fs.clone();
+                brickfs_mount::spawn(async move {
+                    let result = fs.list(caller, fh.0, (offset, plus), &mut *reply).await;
+                    reply.finish(result);
+                });
+            }
         }
         self.shifts.end_request();
     }

@@ -126,6 +126,14 @@ pub fn opened(reply: ReplyOpen, maps_direct_files: bool) -> impl Reply<Opened> {
     }
 }
 
+/// A file in a snapshot never changes, and needs no handle.
+pub fn opened_in_snapshot(reply: ReplyOpen) -> impl Reply<()> {
+    move |result: Result<(), Errno>| match result {
+        Ok(()) => reply.opened(FileHandle(0), FopenFlags::FOPEN_KEEP_CACHE | FopenFlags::FOPEN_NOFLUSH),
+        Err(errno) => reply.error(fuse_errno(errno)),
+    }
+}
+
 pub fn created(reply: ReplyCreate, maps_direct_files: bool) -> impl Reply<(Told, Opened)> {
     move |result: Result<(Told, Opened), Errno>| match result {
         Ok((told, opened)) => {

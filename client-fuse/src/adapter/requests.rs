@@ -2,6 +2,7 @@
 
 use super::convert::{caller, checked_caller, creator, fuse_errno, set_time};
 use super::{Mount, replies};
+use crate::snapshots::{DIRECTORY, ROOT_INO};
 use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Making, RenameFlags};
@@ -49,12 +50,19 @@ impl Filesystem for Mount {
 
     fn lookup(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let (caller, name, handles) = (caller(req), bytes(name), self.file_handles.clone());
+        if let Some(node) = self.snapshot_node(parent) {
+            return self.browse(replies::entry(reply), async move |it| it.look_up(caller, &node, &name).await);
+        }
+        let snapshots = (parent.0 == ROOT_INO && name == DIRECTORY).then(|| self.snapshots.clone());
         let failed = self.failed_lookups.clone();
         self.run(replies::found(reply), async move |fs| {
             let found = match handles {
                 Some(handles) => handles.look_up(caller, (parent.0, &name)).await,
                 None => fs.look_up(caller, (parent.0, &name)).await,
             };
+            if let (Err(Errno::ENOENT), Some(snapshots)) = (&found, snapshots) {
+                return snapshots.look_up_top().map(|told| (told.ttl, told));
+            }
             match (found, failed) {
                 (Err(errno), Some(failed)) => Err(failed.translate(&fs, (parent.0, &name[..]), errno)),
                 (found, _) => found.map(|told| (fs.attribute_timeout(caller, &told), told)),
@@ -70,16 +78,19 @@ impl Filesystem for Mount {
     }
 
     fn forget(&self, _req: &Request, ino: INodeNo, nlookup: u64) {
-        self.fs.forget(ino.0, nlookup);
+        self.snapshots.forget(ino.0, nlookup);
         self.shifts.end_request();
     }
 
     fn batch_forget(&self, _req: &Request, nodes: &[Forget]) {
-        nodes.iter().for_each(|node| self.fs.forget(node.ino().0, node.nlookup()));
+        nodes.iter().for_each(|node| self.snapshots.forget(node.ino().0, node.nlookup()));
         self.shifts.end_request();
     }
 
     fn getattr(&self, req: &Request, ino: INodeNo, _fh: Option<FileHandle>, reply: ReplyAttr) {
+        if let Some(node) = self.snapshot_node(ino) {
+            return self.answer(replies::attr(reply), self.snapshots.get_attr(&node));
+        }
         let caller = caller(req);
         self.run(replies::attr(reply), async move |fs| {
             let told = fs.get_attr(caller, ino.0).await?;
@@ -130,11 +141,14 @@ impl Filesystem for Mount {
             kill_suidgid: size.is_some() && kill_suid_gid,
         };
         let (caller, handle) = (checked_caller(req), fh.map(|fh| fh.0));
-        self.run(replies::attr(reply), async move |fs| fs.set_attr(caller, (ino.0, handle), set).await);
+        self.change(ino, replies::attr(reply), async move |fs| fs.set_attr(caller, (ino.0, handle), set).await);
     }
 
     fn readlink(&self, req: &Request, ino: INodeNo, reply: ReplyData) {
         let caller = caller(req);
+        if let Some(node) = self.snapshot_node(ino) {
+            return self.browse(replies::data(reply), async move |it| it.read_link(caller, &node).await);
+        }
         self.run(replies::data(reply), async move |fs| fs.read_link(caller, ino.0).await);
     }
 
@@ -150,7 +164,7 @@ impl Filesystem for Mount {
         reply: ReplyEntry,
     ) {
         let (caller, name) = (creator(req, owner), bytes(name));
-        self.run(replies::entry(reply), async move |fs| {
+        self.change(parent, replies::entry(reply), async move |fs| {
             let making = match Kind::from_mode(mode).ok_or(Errno::EINVAL)? {
                 Kind::File => Making::File { open: false, exclusive: true, truncate: false },
                 kind => Making::Record(kind, rdev),
@@ -170,22 +184,24 @@ impl Filesystem for Mount {
         reply: ReplyEntry,
     ) {
         let (caller, name, making) = (creator(req, owner), bytes(name), (Making::Directory, mode & 0o7777, umask));
-        self.run(replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), making).await);
+        self.change(parent, replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), making).await);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (caller, name) = (caller(req), bytes(name));
-        self.run(replies::empty(reply), async move |fs| fs.unlink(caller, (parent.0, &name)).await);
+        self.change(parent, replies::empty(reply), async move |fs| fs.unlink(caller, (parent.0, &name)).await);
     }
 
     fn rmdir(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (caller, name) = (caller(req), bytes(name));
-        self.run(replies::empty(reply), async move |fs| fs.rmdir(caller, (parent.0, &name)).await);
+        self.change(parent, replies::empty(reply), async move |fs| fs.rmdir(caller, (parent.0, &name)).await);
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
         let (caller, name, making) = (creator(req, owner), bytes(name), Making::Symlink(bytes(target.as_os_str())));
-        self.run(replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), (making, 0o777, 0)).await);
+        self.change(parent, replies::entry(reply), async move |fs| {
+            fs.make(caller, (parent.0, &name), (making, 0o777, 0)).await
+        });
     }
 
     fn rename(
@@ -199,20 +215,32 @@ impl Filesystem for Mount {
         whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
+        if self.is_in_snapshots(parent) {
+            return self.answer(replies::empty(reply), Err(Errno::EROFS));
+        }
         let caller = whiteout_owner.map_or_else(|| caller(req), |owner| creator(req, owner));
         let (old, new) = (bytes(name), bytes(newname));
-        self.run(replies::empty(reply), async move |fs| {
+        self.change(newparent, replies::empty(reply), async move |fs| {
             fs.rename(caller, (parent.0, &old), (newparent.0, &new), RenameFlags::from_bits(flags.bits())?).await
         });
     }
 
     fn link(&self, req: &Request, ino: INodeNo, newparent: INodeNo, newname: &OsStr, reply: ReplyEntry) {
+        if self.is_in_snapshots(ino) && !self.is_in_snapshots(newparent) {
+            return self.answer(replies::entry(reply), Err(Errno::EXDEV));
+        }
         let (caller, name) = (caller(req), bytes(newname));
-        self.run(replies::entry(reply), async move |fs| fs.link(caller, ino.0, (newparent.0, &name)).await);
+        self.change(newparent, replies::entry(reply), async move |fs| {
+            fs.link(caller, ino.0, (newparent.0, &name)).await
+        });
     }
 
     fn open(&self, req: &Request, ino: INodeNo, flags: OpenFlags, _kill_suid_gid: bool, reply: ReplyOpen) {
         let (caller, flags) = (caller(req), flags.0 | self.added_open_flags);
+        if let Some(node) = self.snapshot_node(ino) {
+            return self
+                .browse(replies::opened_in_snapshot(reply), async move |it| it.open(caller, &node, flags).await);
+        }
         self.run(replies::opened(reply, self.maps_direct_files), async move |fs| fs.open(caller, ino.0, flags).await);
     }
 
@@ -230,7 +258,7 @@ impl Filesystem for Mount {
     ) {
         let creating = Creating { parent: parent.0, perm: mode & 0o7777, umask, flags: flags | self.added_open_flags };
         let (caller, name, done) = (creator(req, owner), bytes(name), replies::created(reply, self.maps_direct_files));
-        self.run(done, async move |fs| fs.create(caller, &name, creating).await);
+        self.change(parent, done, async move |fs| fs.create(caller, &name, creating).await);
     }
 
     fn tmpfile(
@@ -246,7 +274,7 @@ impl Filesystem for Mount {
     ) {
         let creating = Creating { parent: parent.0, perm: mode & 0o7777, umask, flags: flags | self.added_open_flags };
         let (caller, done) = (creator(req, owner), replies::created(reply, self.maps_direct_files));
-        self.run(done, async move |fs| fs.create_unnamed(caller, creating).await);
+        self.change(parent, done, async move |fs| fs.create_unnamed(caller, creating).await);
     }
 
     fn read(
@@ -261,6 +289,9 @@ impl Filesystem for Mount {
         reply: ReplyData,
     ) {
         let (caller, file, at, done) = (caller(req), (ino.0, fh.0), (offset, size), replies::data(reply));
+        if let Some(node) = self.snapshot_node(ino) {
+            return self.browse(done, async move |it| it.read(caller, &node, at).await);
+        }
         // The kernel names a lock owner only in reads that bypass the page cache.
         match lock_owner {
             Some(_) => self.run(done, async move |fs| fs.read_uncached(caller, file, at).await),
@@ -289,6 +320,9 @@ impl Filesystem for Mount {
     }
 
     fn flush(&self, req: &Request, ino: INodeNo, fh: FileHandle, lock_owner: LockOwner, reply: ReplyEmpty) {
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::empty(reply), Ok(()));
+        }
         let caller = caller(req);
         self.run(replies::empty(reply), async move |fs| fs.flush(caller, (ino.0, fh.0), lock_owner.0).await);
     }
@@ -305,6 +339,9 @@ impl Filesystem for Mount {
         pid: u32,
         reply: ReplyLock,
     ) {
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::in_the_way(reply), Ok(None));
+        }
         let (caller, locking) = (caller(req), locking((ino, fh, lock_owner), (start, end), typ, pid, false));
         self.run(replies::in_the_way(reply), async move |fs| fs.test_lock(caller, locking?).await);
     }
@@ -322,6 +359,10 @@ impl Filesystem for Mount {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
+        // Nobody can change a snapshot, so its locks need not exclude anything.
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::empty(reply), Ok(()));
+        }
         let locking = locking((ino, fh, lock_owner), (start, end), typ, pid, sleep);
         let (caller, done) = self.lock_waits.track(req, locking.as_ref().ok(), replies::empty(reply));
         self.run(done, async move |fs| fs.set_lock(caller, locking?).await);
@@ -338,6 +379,9 @@ impl Filesystem for Mount {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::empty(reply), Ok(()));
+        }
         let locking = locking((ino, fh, lock_owner), (0, LockRange::END), typ, pid, sleep);
         let (caller, done) = self.lock_waits.track(req, locking.as_ref().ok(), replies::empty(reply));
         self.run(done, async move |fs| fs.flock(caller, locking?).await);
@@ -353,6 +397,9 @@ impl Filesystem for Mount {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::empty(reply), Ok(()));
+        }
         self.fs.note_released(fh.0);
         // Nobody waits for it: the kernel sends it in the background.
         reply.ok();
@@ -363,6 +410,9 @@ impl Filesystem for Mount {
     }
 
     fn fsync(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::empty(reply), Ok(()));
+        }
         let caller = caller(req);
         self.run(replies::empty(reply), async move |fs| fs.fsync(caller, (ino.0, fh.0), datasync).await);
     }
@@ -380,12 +430,12 @@ impl Filesystem for Mount {
 
     fn readdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectory) {
         self.fs.restore_dir(ino.0, fh.0);
-        self.list(req, fh, (offset, false), Box::new(replies::Names(reply)));
+        self.list(req, (ino, fh), (offset, false), Box::new(replies::Names(reply)));
     }
 
     fn readdirplus(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, reply: ReplyDirectoryPlus) {
         self.fs.restore_dir(ino.0, fh.0);
-        self.list(req, fh, (offset, true), Box::new(replies::NamesPlus(reply)));
+        self.list(req, (ino, fh), (offset, true), Box::new(replies::NamesPlus(reply)));
     }
 
     fn releasedir(&self, _req: &Request, _ino: INodeNo, fh: FileHandle, _flags: OpenFlags, reply: ReplyEmpty) {
@@ -398,6 +448,9 @@ impl Filesystem for Mount {
     }
 
     fn fsyncdir(&self, req: &Request, ino: INodeNo, fh: FileHandle, datasync: bool, reply: ReplyEmpty) {
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::empty(reply), Ok(()));
+        }
         let caller = caller(req);
         self.run(replies::empty(reply), async move |fs| {
             if fs.is_inherited(fh.0) { Err(Errno::EIO) } else { fs.fsync_dir(caller, ino.0, datasync).await }
@@ -410,7 +463,7 @@ impl Filesystem for Mount {
     }
 
     fn statfs(&self, req: &Request, ino: INodeNo, reply: ReplyStatfs) {
-        let caller = caller(req);
+        let (caller, ino) = (caller(req), if self.is_in_snapshots(ino) { INodeNo::ROOT } else { ino });
         self.run(replies::space(reply), async move |fs| fs.stat_fs(caller, ino.0).await);
     }
 
@@ -425,22 +478,28 @@ impl Filesystem for Mount {
         reply: ReplyEmpty,
     ) {
         let (caller, name, value) = (checked_caller(req), bytes(name), (Bytes::copy_from_slice(value), flags as u32));
-        self.run(replies::empty(reply), async move |fs| fs.set_xattr(caller, ino.0, name, Some(value)).await);
+        self.change(ino, replies::empty(reply), async move |fs| fs.set_xattr(caller, ino.0, name, Some(value)).await);
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
         let (caller, name) = (caller(req), bytes(name));
+        if let Some(node) = self.snapshot_node(ino) {
+            return self.browse(replies::xattr(reply, size), async move |it| it.get_xattr(caller, &node, name).await);
+        }
         self.run(replies::xattr(reply, size), async move |fs| fs.get_xattr(caller, ino.0, name).await);
     }
 
     fn listxattr(&self, req: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
         let caller = checked_caller(req);
+        if let Some(node) = self.snapshot_node(ino) {
+            return self.browse(replies::xattr(reply, size), async move |it| it.list_xattr(caller, &node).await);
+        }
         self.run(replies::xattr(reply, size), async move |fs| fs.list_xattr(caller, ino.0).await);
     }
 
     fn removexattr(&self, req: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         let (caller, name) = (checked_caller(req), bytes(name));
-        self.run(replies::empty(reply), async move |fs| fs.set_xattr(caller, ino.0, name, None).await);
+        self.change(ino, replies::empty(reply), async move |fs| fs.set_xattr(caller, ino.0, name, None).await);
     }
 
     fn fallocate(
@@ -470,6 +529,10 @@ impl Filesystem for Mount {
         flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
+        // The kernel then reads and writes the data.
+        if self.is_in_snapshots(ino_in) {
+            return self.answer(replies::written(reply), Err(Errno::EOPNOTSUPP));
+        }
         let from = End { ino: ino_in.0, handle: fh_in.0, offset: offset_in };
         let (caller, to) = (caller(req), End { ino: ino_out.0, handle: fh_out.0, offset: offset_out });
         self.run(replies::written(reply), async move |fs| {
@@ -480,7 +543,7 @@ impl Filesystem for Mount {
     fn ioctl(
         &self,
         req: &Request,
-        _ino: INodeNo,
+        ino: INodeNo,
         fh: FileHandle,
         _flags: IoctlFlags,
         cmd: u32,
@@ -493,6 +556,9 @@ impl Filesystem for Mount {
             Ok(losses) => reply.ioctl(i32::try_from(losses).unwrap_or(i32::MAX), &[]),
             Err(errno) => reply.error(fuse_errno(errno)),
         };
+        if self.is_in_snapshots(ino) {
+            return self.answer(answer, Err(Errno(libc::ENOTTY)));
+        }
         self.run(answer, async move |fs| match (fs.is_inherited(fh.0), is_flush) {
             // Unlike EIO, this tells brickctl that the mount has restarted.
             (true, _) => Err(Errno(libc::ECONNABORTED)),
@@ -503,6 +569,9 @@ impl Filesystem for Mount {
 
     fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
         let caller = caller(req);
+        if let Some(node) = self.snapshot_node(ino) {
+            return self.browse(replies::offset(reply), async move |it| it.seek(caller, &node, (offset, whence)).await);
+        }
         self.run(replies::offset(reply), async move |fs| fs.seek(caller, (ino.0, fh.0), (offset, whence)).await);
     }
 }

@@ -33,5 +33,7 @@ mod rings;
 mod server_startup;
 mod shared_trees;
 mod signals;
+mod snapshot_directory;
+mod snapshot_pool;
 mod taking_turns;
 mod writeback;
