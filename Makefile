@@ -36,7 +36,7 @@ TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.
 SYSTEM_PACKAGES := stress-ng:stress-ng dpkg-shlibdeps:dpkg-dev chromium:chromium debootstrap:debootstrap \
   smbclient:smbclient nfs-ls:libnfs-utils rpmbuild:rpm
 # The NFS and SMB servers, which are unpacked instead of installed.
-GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin
+GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin samba-vfs-modules
 # GlusterFS, whose bricks the adoption test takes over. It is unpacked too.
 GLUSTERFS_PACKAGES := glusterfs-server glusterfs-client glusterfs-cli glusterfs-common
 # What 'make kubernetes-test' runs, from conda-forge and from Debian. All of it is unpacked into target/tools.

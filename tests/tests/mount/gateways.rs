@@ -1,9 +1,10 @@
 //! NFS-Ganesha and Samba export a replicated volume, with the files in `deploy/export` and their real clients.
 
+use crate::snapshot_directory::{set_option, take, wait_for};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::cluster::{Cluster, VOLUME};
-use brickfs_tests::copies::Copies;
+use brickfs_tests::copies::{self, Copies};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::file_handles::evict_inodes;
 use brickfs_tests::locks::{self, Lock};
@@ -300,5 +301,30 @@ fn a_tree_is_copied_through_samba_and_back() {
         evict_inodes(first.path())?;
         host.smbclient(&copy, "cd dir/tree; recurse; prompt; mget *")?;
         Tree::of(&source, Detail::Contents)?.must_equal(&Tree::of(&copy, Detail::Contents)?)
+    });
+}
+
+#[test]
+fn samba_offers_snapshots_as_previous_versions() {
+    case(NEEDS, |case| {
+        let (volume, [mount, other]) = start(case)?;
+        let (host, local) = (Host::new(&volume)?, case.in_memory()?);
+        set_option(&volume.nodes, copies::VOLUME, "on")?;
+        let names = ["daily-20260301-0000", "hourly-20260301-1400", "other"];
+        for name in names {
+            fs::write(other.path().join("dir/file"), name)?;
+            take(&volume.nodes, copies::VOLUME, name)?;
+        }
+        wait_for(&mount, &names)?;
+        let _gateway = host.serve("smb", &mount)?;
+        let listed = host.smbclient(&local, "allinfo dir/file")?;
+        let versions = ["@GMT-2026.03.01-00.00.00", "@GMT-2026.03.01-14.00.00"];
+        ensure!(listed.matches("@GMT").count() == 2 && versions.iter().all(|it| listed.contains(it)), "{listed}");
+        fs::remove_file(other.path().join("dir/file"))?;
+        for (version, name) in versions.into_iter().zip(names) {
+            host.smbclient(&local, &format!("get {version}/dir/file copy"))?;
+            ensure!(fs::read_to_string(local.join("copy"))? == name);
+        }
+        Ok(())
     });
 }
