@@ -94,6 +94,9 @@ impl Manager {
         for command in [create, Command::StartVolume { name: VOLUME_NAME.into() }] {
             cluster = apply(&cluster, &command).unwrap();
         }
+        if scenario.checkpoint_ticks.is_none() {
+            cluster = apply(&cluster, &checksums("off")).unwrap();
+        }
         if scenario.is_scripted {
             // With leases, a restarted node would make the script wait for the handshake of its idle client.
             cluster = apply(&cluster, &cache_leases("off")).unwrap();
@@ -235,6 +238,11 @@ pub fn set_quota(project: u32, dir: &Attr, limits: Limits) -> QuotaAction {
 /// Sets the option `cache-leases`.
 pub fn cache_leases(value: &str) -> Command {
     Command::SetOption { name: VOLUME_NAME.into(), key: "cache-leases".into(), value: value.into() }
+}
+
+/// Sets the option `checksums`.
+pub fn checksums(value: &str) -> Command {
+    Command::SetOption { name: VOLUME_NAME.into(), key: "checksums".into(), value: value.into() }
 }
 
 pub fn resizing(action: ResizeAction) -> Command {

@@ -46,8 +46,7 @@ impl Scrub {
         })
     }
 
-    /// Waits until all data has checksums. A new brick has none in its first second, and a direct edit of a file that has
-    /// none yet becomes its valid content.
+    /// Waits until all data has checksums. A direct edit of a file that has none yet becomes its valid content.
     pub fn wait_covered(&self) -> anyhow::Result<()> {
         self.wait("all data has checksums", is_covered).map(drop)
     }

@@ -51,9 +51,14 @@ pub fn tick(volume: &Volume, checkpoint: Checkpoint) {
     }
 }
 
-/// Creates the ledger of a replica before its heal, whose data would otherwise have no checksums at first.
-pub(crate) fn prepare_for_heal(store: &mut dyn BrickStore, map: &VolumeMap, cluster_version: u32) {
-    if cluster_version >= CLUSTER_VERSION_0_5 && has_checksums(&map.options) {
+/// Creates the ledger of a brick that is being opened. Data that arrived before the first tick would otherwise be hashed
+/// from the disk, with any damage that it has by then.
+///
+/// A brick that is in sync leaves an unusable ledger to the tick, because deleting it can keep clients waiting for long.
+pub(crate) fn prepare_for_writes(store: &mut dyn BrickStore, map: &VolumeMap, is_in_sync: bool, cluster_version: u32) {
+    let is_image = split_name(&map.name).1.is_some();
+    let is_due = !is_image && (!is_in_sync || store.checksums().is_absent());
+    if is_due && cluster_version >= CLUSTER_VERSION_0_5 && has_checksums(&map.options) {
         store.finish_upgrade();
         store.note_cluster_8();
         store.note_cluster_9();

@@ -245,10 +245,8 @@ pub(super) fn open_set(
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
     let lost_power = store.lost_power();
     let lost_writes = lost_writes::find_in_log(set.id, &effects, set.members.len() > 1, lost_power);
-    if !set.in_sync.contains(&member.brick) {
-        let version = ways.cluster_version.load(std::sync::atomic::Ordering::Relaxed);
-        crate::checksums::prepare_for_heal(&mut *store, map, version);
-    }
+    let version = ways.cluster_version.load(std::sync::atomic::Ordering::Relaxed);
+    crate::checksums::prepare_for_writes(&mut *store, map, set.in_sync.contains(&member.brick), version);
     if set.members.len() > 1 {
         let (mut engine, results) = open_member(applied, map, set, member, store, effects, ways)?;
         engine.note_opened();

@@ -15,6 +15,7 @@ const GOOD: [u8; 100] = [7; 100];
 /// Runs a script on two replicas with `N` files whose checksums are stored. No upkeep of the ledgers runs meanwhile.
 fn with_files<const N: usize>(script: impl FnOnce(&Stage, [ObjectRef; N])) {
     play_unchecked(volume(1, 2), |stage| {
+        allow_checksums(stage);
         let files = stage.names(ROOT, [0; N]).map(|entry| stage.create(entry));
         for file in files {
             stage.run(write(file, 0, &GOOD));
@@ -29,6 +30,23 @@ fn with_files<const N: usize>(script: impl FnOnce(&Stage, [ObjectRef; N])) {
 
 fn corrupt(stage: &Stage, node: usize, file: ObjectRef) {
     stage.cluster.nodes[node].disks.lock().corrupt(file.home, file.gfid, 5, FlippedByte);
+}
+
+#[test]
+fn the_first_write_to_a_brick_has_checksums_before_any_upkeep() {
+    for replicas in [1, 2] {
+        play_unchecked(volume(1, replicas), |stage| {
+            allow_checksums(stage);
+            (0..replicas).for_each(|node| stage.restart(node));
+            stage.until(|| stage.in_sync(0).len() == replicas);
+            let file = stage.create((ROOT, "f"));
+            stage.run(write(file, 0, &GOOD));
+            for node in 0..replicas {
+                corrupt(stage, node, file);
+                assert_eq!(stage.checksums_on(node, 0).verify(&file.gfid, 0..1).unwrap().len(), 1);
+            }
+        });
+    }
 }
 
 #[test]
@@ -116,6 +134,7 @@ fn a_redo_keeps_the_last_copy_of_an_unreadable_block() {
     for replicas in [1, 2] {
         let calls = each_in_turn(|calls| {
             play_unchecked(volume(1, replicas), |stage| {
+                allow_checksums(stage);
                 let file = stage.create((ROOT, "f"));
                 (1..replicas).for_each(|node| stage.kill(node));
                 stage.run(write(file, 0, &GOOD));

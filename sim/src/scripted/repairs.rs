@@ -157,6 +157,7 @@ fn a_heal_keeps_the_good_copy_although_a_power_loss_has_dropped_the_checksums_of
 fn a_heal_keeps_a_copy_without_checksums_that_got_the_write_into_a_bad_sector() {
     // No upkeep runs, so node 1 never hashes the file.
     play(volume(1, 2), |stage| {
+        allow_checksums(stage);
         stage.checksums_on(0, 0).turn_on().unwrap();
         let file = make_file(stage);
         let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));

@@ -43,6 +43,7 @@ fn a_scrub_that_is_interrupted_by_a_restart_verifies_each_file_of_a_backup_once(
 /// Runs a script on a single brick with one file. The brick has no ledger until the script calls `keep_up`.
 fn with_file(script: impl FnOnce(&Stage, ObjectRef)) {
     play_unchecked(volume(1, 1), |stage| {
+        allow_checksums(stage);
         let file = stage.create((ROOT, "file"));
         stage.run(write(file, 0, &GOOD));
         script(stage, file);

@@ -134,6 +134,7 @@ fn the_copy_for_a_restore_is_durable_although_its_first_attempt_was_killed() {
 #[test]
 fn a_mounted_snapshot_keeps_a_ledger_that_it_could_not_open() {
     play_unchecked(volume(1, 1), |stage| {
+        allow_checksums(stage);
         let (disks, ledger) = (&stage.cluster.nodes[0].disks, brick_path(0, 0).join(".brickfs/ledger"));
         stage.checksums_on(0, 0).keep_up(Duration::ZERO, Checkpoint::Complete, Box::new(|| Ok(())));
         stage.kill(0);

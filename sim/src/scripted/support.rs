@@ -43,6 +43,12 @@ pub fn hold_finish(stage: &Stage) -> Rule {
     stage.hold(peer!(Finish { .. }))
 }
 
+/// Turns the option `checksums` on where no upkeep runs. A brick gets its ledger from the script, or when it is opened next.
+pub fn allow_checksums(stage: &Stage) {
+    stage.command(crate::manager::checksums("on"));
+    stage.settle();
+}
+
 /// Restarts a node without its unsynced changes.
 pub fn power_cycle(stage: &Stage, node: usize) {
     stage.lose_power(node, Kept::Nothing);

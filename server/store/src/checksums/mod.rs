@@ -315,6 +315,11 @@ impl Checksums {
         matches!(self.lock().mode, Mode::On(_))
     }
 
+    /// Whether the brick has no ledger, not even an unusable one.
+    pub fn is_absent(&self) -> bool {
+        matches!(self.lock().mode, Mode::Off)
+    }
+
     /// The present state.
     pub fn status(&self) -> Status {
         let slot = self.lock();

@@ -102,7 +102,6 @@ pub fn refill_and_rot(volume: &mut Volume, load: &Load<'_>, rng: &mut StdRng) ->
         let new = begin_refill(volume, load, rng)?;
         let block = Block::choose(&*volume.partner_of(&new)?, rng)?;
         eventually_ok("the block has reached the new brick", PATIENCE, || block.places_on(&new))?;
-        // A new brick has no checksums in its first second.
         volume.wait("all data has checksums", "volume scrub", &["status"], is_covered)?;
         show_problems(volume)?;
         block.damage(&new)
