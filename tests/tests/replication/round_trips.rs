@@ -3,7 +3,8 @@
 //! The mount and the servers log the start and the end of each wait for another machine. An operation's count is the
 //! longest chain of waits that do not overlap. Each operation runs on a new mount of an idle volume, and must show
 //! exactly the documented count. The counts assume warm caches, so a higher count is discarded if the clock shows that the
-//! machine was slow enough for a cache to expire.
+//! machine was slow enough for a cache to expire. Any count is discarded if the log shows that a server's timer has
+//! taken part: once a second, each set asks about the transactions that it holds, and finishes those that are decided.
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
@@ -29,8 +30,8 @@ const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::RealTime];
 const NAMES_CACHED_FOR: Duration = Duration::from_millis(990);
 /// How long it keeps the contents that came with an open.
 const CONTENTS_CACHED_FOR: Duration = Duration::from_millis(100);
-/// How many measurements of one operation may outlast a cache.
-const EXPIRED_MAX: usize = 20;
+/// How many measurements of one operation may outlast a cache, or meet a timer.
+const DISCARDED_MAX: usize = 20;
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/performance.md");
 const BODY: [u8; 4096] = [7; 4096];
 /// More names than the kernel takes with attributes at the start of a listing.
@@ -43,6 +44,10 @@ type Counts = [usize; 3];
 const LEGS: [&str; 3] = ["leg=Primary", "leg=Backups", "leg=OtherSet"];
 /// Requests that no operation waits for.
 const BACKGROUND: [&str; 6] = ["what=None", "\"release\"", "=Finish {", "=Release {", "=Barrier", "=Outbox {"];
+/// The span of the round trips that a server's timer makes.
+const TIMER: &str = " timer:";
+/// The wait of a set that answers a timer's question. An operation that asks shows in the count between sets.
+const ANSWER_TO_TIMER: &str = "call=Ask {";
 
 /// The mount option of each table, in the manual's order.
 const TABLES: [&str; 2] = ["rw", "loose"];
@@ -72,6 +77,8 @@ struct Measurement {
     lines: Vec<String>,
     /// Whether it took so long that something may have dropped out of a cache.
     has_expired: bool,
+    /// Whether a timer made a round trip meanwhile.
+    has_met_timer: bool,
 }
 
 impl Lab {
@@ -186,10 +193,13 @@ impl Remote<'_> {
         let (end, has_expired) = (UNIX_EPOCH.elapsed()?.as_micros(), self.started.elapsed() >= NAMES_CACHED_FOR);
         let after = logs();
         let lines = before.iter().zip(&after).flat_map(|(old, log)| log[old.len()..].lines());
+        let (of_timers, lines): (Vec<_>, Vec<_>) = lines.partition(|line| line.contains(TIMER));
+        let has_met_timer = of_timers.into_iter().filter_map(interval).any(|(from, to)| from <= end && start <= to);
         let lines = lines
+            .into_iter()
             .filter(|line| interval(line).map_or(line.contains("redirected"), |(from, to)| start <= from && to <= end))
-            .filter(|line| !BACKGROUND.iter().any(|it| line.contains(it)));
-        Ok(Measurement { lines: lines.map(str::to_owned).collect(), has_expired })
+            .filter(|line| !BACKGROUND.iter().chain([&ANSWER_TO_TIMER]).any(|it| line.contains(it)));
+        Ok(Measurement { lines: lines.map(str::to_owned).collect(), has_expired, has_met_timer })
     }
 
     fn measure_read(&self, dir: &Path, path: &Path) -> Measured {
@@ -389,9 +399,13 @@ fn check_operation(
     (wanted, is_limit): (Counts, bool),
     measure: impl Fn() -> Measured,
 ) -> anyhow::Result<()> {
-    for _ in 0..EXPIRED_MAX {
+    for _ in 0..DISCARDED_MAX {
         let measured = measure()?;
         let counts = measured.counts();
+        if measured.has_met_timer {
+            say(&format!("{name}: {counts:?} beside a timer"));
+            continue;
+        }
         if !measured.has_expired || counts[0] <= wanted[0] {
             let fits = counts == wanted || is_limit && counts[0] < wanted[0] && counts[1..] == wanted[1..];
             ensure!(fits, "it took {counts:?} round trips, not {wanted:?}:\n{}", measured.lines.join("\n"));
@@ -399,7 +413,7 @@ fn check_operation(
         }
         say(&format!("{name}: {counts:?} after a cache had expired"));
     }
-    anyhow::bail!("none of {EXPIRED_MAX} measurements ended before the mount's caches expired")
+    anyhow::bail!("each of {DISCARDED_MAX} measurements met a timer, or outlasted the mount's caches")
 }
 
 fn check_counts(case: &Case, sets: usize) -> anyhow::Result<()> {
@@ -437,7 +451,7 @@ fn change_known_names(remote: &Remote<'_>, dir: &Path) -> Measured {
         ("create in a subdirectory", &|| create("e/f")),
         ("create after a refused rmdir", &|| create("g")),
     ];
-    let mut last = Measurement { lines: Vec::new(), has_expired: false };
+    let mut last = Measurement { lines: Vec::new(), has_expired: false, has_met_timer: false };
     for (name, step) in steps {
         if name.contains("refused") {
             refused(fs::remove_dir(at("e")));

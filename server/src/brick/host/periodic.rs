@@ -4,6 +4,7 @@
 use super::{Served, Shard, lock};
 use brickfs_lifecycle::{checksums, slots, upkeep};
 use brickfs_store::checksums::Checkpoint;
+use brickfs_transport::round_trips;
 use brickfs_volume::rebalance::driver;
 use brickfs_volume::recovery::transactions;
 use brickfs_volume::replication::leaseless_reads;
@@ -87,7 +88,9 @@ async fn repeat(served: Arc<Served>, shard: Arc<Shard>, (pause, follows_maps): (
             return;
         }
         let (served, shard) = (served.clone(), shard.clone());
-        lane.run(move || step(&served, &shard, round)).await;
+        // The span tells a timer's round trips from those that an operation waits for.
+        let span = tracing::trace_span!(target: round_trips::TARGET, "timer");
+        lane.run(move || span.in_scope(|| step(&served, &shard, round))).await;
         next_pause = pause;
     }
 }
