@@ -2,6 +2,7 @@
 
 use super::support::*;
 use brickfs_common::ids::TxId;
+use brickfs_volume::rebalance::calls::Call as ElasticCall;
 
 #[test] // N3; PROTOCOL 9
 fn a_set_that_restarts_during_an_rmdir_accepts_no_child() {
@@ -247,4 +248,28 @@ fn a_slow_reader_has_a_directory_read_only_once() {
         }
         assert!((40..80).contains(&listed), "{listed}");
     });
+}
+
+#[test] // PROTOCOL 28
+fn the_link_count_is_right_as_soon_as_the_subdirectories_have_moved() {
+    // The parent stays, or moves with its subdirectories.
+    for parent_set in [0, 1] {
+        play(volume(3, 1), |stage| {
+            let entry = stage.name(ROOT, parent_set);
+            let children = stage.names(stage.mkdir(entry), [1; 8]);
+            children.iter().for_each(|child| _ = stage.mkdir(*child));
+            stage.rest();
+            let prepares = stage.hold(peer!(Elastic(call) if matches!(**call, ElasticCall::Hold { .. })));
+            stage.run_flushes(true);
+            stage.start_rebalance(&[1]);
+            stage.until_caught(prepares);
+            // A barrier would report the counts too.
+            stage.run_flushes(false);
+            stage.release(prepares);
+            stage.sleep(3_000);
+            assert!(children.iter().all(|child| stage.find(*child).unwrap().home != SetId(1)));
+            assert_eq!(stage.stat(entry).unwrap().nlink, 10);
+            stage.commit_removal(&[1]);
+        });
+    }
 }

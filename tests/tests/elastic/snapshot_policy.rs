@@ -45,11 +45,13 @@ fn restore(pool: &Pool, name: &str) -> anyhow::Result<String> {
     pool.wait_for_end("completed").map(|_| said)
 }
 
-/// Adds files, and takes a snapshot of the same name.
+/// Adds files, and takes a snapshot of the same name. Returns the volume's tree once no removal is running, because link
+/// counts vary while directories move.
 fn take(pool: &Pool, name: &str) -> anyhow::Result<Tree> {
     let mount = pool.mount("mount")?;
     make_files(mount.path(), name, 20, 1_000).and(mount.unmount())?;
     pool.snapshot("create", &[name, "--copy"])?.ok()?;
+    pool.wait_until("nothing moves", |status| status["state"] != "running")?;
     pool.tree()
 }
 

@@ -64,6 +64,11 @@ pub fn note_recount(set: &mut SetEngine, dir: Gfid) {
     count_change(set, dir).has_count = true;
 }
 
+/// Makes a queued report due now, instead of at the next barrier.
+pub fn hasten(set: &mut SetEngine, dir: Gfid) {
+    set.directories.touches.0.entry(dir).and_modify(|touch| touch.is_late = false);
+}
+
 /// Logs the unreported subdirectory counts again after the log was rotated. A restarted or new primary learns from the
 /// log what it has to report.
 pub fn log_pending(set: &mut SetEngine, time: Timestamp) {

@@ -185,13 +185,17 @@ pub(super) fn follow(
 }
 
 /// Queues a new report of this set's subdirectory count, which the directory's home may have lost with the power.
+/// A report that is queued already, as after a handover, is sent now.
 pub(super) fn recount(site: Site<'_>, dir: &Gfid) -> Result<Reply, Stop> {
     site.with(|engine, _| {
         if engine.store().has_dir(dir)? {
+            touches::hasten(engine, *dir);
             touches::note_recount(engine, *dir);
         }
-        Ok(Reply::Done)
-    })
+        Ok(())
+    })?;
+    site.volume.tell_touches_later(site.set);
+    Ok(Reply::Done)
 }
 
 /// Deletes the staged files of handovers that were aborted.

@@ -50,7 +50,7 @@ pub enum Call {
     Survey { from: Cursor, layout: Layout, is_leaving: bool },
     /// A page of the names that lead to these sets.
     NamesOn { after: Option<Gfid>, sets: BTreeSet<SetId> },
-    /// The directory's home has lost power, and is to be told again how many subdirectories the set has in it.
+    /// The directory's home is to be told again how many subdirectories the set has in it, after a power loss or a handover.
     Recount { dir: Gfid },
     /// A page of the striped files that are homed on the set.
     StripedFiles { from: Cursor },

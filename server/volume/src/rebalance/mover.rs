@@ -163,6 +163,7 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
         going(&mut all).for_each(|it| it.depart(site, flushed));
         join_all(going(&mut all).map(|it| transaction::finish_now(site.volume, site.set, it.tx.id))).await;
         join_all(going(&mut all).map(|it| relink::run(site, it.tx.id, Some(relink::split(&it.what.places).1)))).await;
+        report_counts(site, &all).await;
     }
     let unclaimed = all.iter().filter(|it| it.lacks_claim);
     // The next pass tries again if this fails.
@@ -172,6 +173,19 @@ pub async fn move_all(site: Site<'_>, batch: &[Candidate], pace: &dyn Pace) -> V
 
 fn going<'b>(all: &'b mut [&mut Handover]) -> impl Iterator<Item = &'b mut Handover> {
     all.iter_mut().map(|it| &mut **it).filter(|it| it.outcome.is_ok())
+}
+
+/// Has both sides report their subdirectories to the parents of the moved directories. A parent's link count is wrong
+/// until it has both reports. They wait for the end of the batch, because the parent may have moved in it too.
+async fn report_counts(site: Site<'_>, all: &[&mut Handover]) {
+    let moved = all.iter().filter(|it| it.outcome.is_ok() && it.what.kind == Kind::Directory).map(|it| &it.what);
+    let parents = BTreeSet::from_iter(moved.flat_map(|it| it.places.iter().map(|place| (it.to, place.parent()))));
+    if parents.is_empty() {
+        return;
+    }
+    // What fails here is reported with the next barrier.
+    join_all(parents.into_iter().map(|(to, dir)| ask(site.volume, to, Call::Recount { dir }))).await;
+    directories::tell_homes(site.volume, site.set, true).await;
 }
 
 /// Recalls the objects' cache leases, and waits for the acknowledgements, which report the files that are open under a
