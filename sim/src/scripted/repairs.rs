@@ -217,10 +217,7 @@ enum Event {
 fn read_after_resend(events: &[Event]) -> Result<Vec<u8>, Errno> {
     play(checksummed(3), |stage| {
         let file = make_file(stage);
-        let effects = stage.lose(|message| {
-            message.to == Host::Node(2)
-                && matches!(message.body, Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. })))
-        });
+        let effects = lose_effects(stage, 2);
         // A repair would wait for the changes, and delay the later ones.
         let reports = stage.lose(body!(Replica(_, Message::Damaged { .. })));
         for event in events {
@@ -257,6 +254,66 @@ fn damage_beside_a_resent_write_is_repaired_from_its_receiver() {
     assert_eq!(read_after_resend(&[Rot(50), Write(0, 10)]), Ok(right.clone()));
     assert_eq!(read_after_resend(&[Write(0, 10), Write(100, 10), Rot(50)]), Ok(right.clone()));
     assert_eq!(read_after_resend(&[Write(0, 10), Truncate(100), Rot(50)]), Ok(right));
+}
+
+/// Drops the effects on their way to a node.
+fn lose_effects(stage: &Stage, node: usize) -> Rule {
+    stage.lose(move |message| {
+        message.to == Host::Node(node)
+            && matches!(message.body, Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. })))
+    })
+}
+
+/// Both backups have a bad sector when node 0 writes "new" into it. Node 0 is then killed, and its successor gets the write
+/// from the other backup. Returns the successor.
+fn fail_over_after_write_into_bad_sectors(stage: &Stage, file: ObjectRef) -> usize {
+    let reports = stage.lose(body!(Replica(_, Message::Damaged { .. })));
+    [1, 2].into_iter().for_each(|node| corrupt(stage, node, file, 5, BadSector));
+    let effects = lose_effects(stage, 1);
+    let writing = start_waiting(stage, write(file, 0, b"new"));
+    stage.kill(0);
+    stage.cluster.rules.end(reports, false);
+    stage.discard(effects);
+    assert_eq!(stage.errno(&writing), None);
+    stage.primary(0)
+}
+
+#[test]
+fn a_former_primary_repairs_a_piece_that_was_damaged_on_all_backups_before_its_last_write() {
+    for (is_written_again, restarts) in [(false, false), (true, false), (false, true)] {
+        play(checksummed(3), |stage| {
+            let (file, mut right) = (make_file(stage), [&b"new"[..], &GOOD[3..]].concat());
+            assert_eq!(fail_over_after_write_into_bad_sectors(stage, file), 1);
+            if is_written_again {
+                stage.run(write_sync(file, 1, b"later"));
+                right[1..6].copy_from_slice(b"later");
+            }
+            if restarts {
+                stage.restart(1);
+            }
+            stage.boot(0);
+            stage.until(|| stage.in_sync(0).len() == 3);
+            assert!(stage.call(read(file, 0, 1)).is_ok(), "{is_written_again} {restarts}");
+            assert!(stage.read(file) == right);
+        });
+    }
+}
+
+#[test]
+fn a_former_primary_that_has_lost_its_last_writes_does_not_repair_their_piece() {
+    play(Scenario { checkpoint_ticks: Some(15), ..checksummed(3) }, |stage| {
+        let file = make_file(stage);
+        stage.run(write(file, 0, &[9; 4096]));
+        [1, 2].into_iter().for_each(|node| stage.sync_node(node));
+        assert_eq!(fail_over_after_write_into_bad_sectors(stage, file), 1);
+        stage.run(write_sync(file, 8192, b"synced"));
+        stage.lose_power(0, Kept::Nothing);
+        assert!(stage.stored_data(0, 0, file) == GOOD);
+        stage.boot(0);
+        stage.until(|| stage.in_sync(0).len() == 3);
+        assert_eq!(stage.call(read(file, 0, 9)).err(), Some(Errno::EIO));
+        stage.run(write(file, 0, &GOOD));
+    });
 }
 
 #[test]

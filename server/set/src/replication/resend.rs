@@ -49,8 +49,10 @@ pub fn spare_own(checksums: &Checksums, effect: &Effect, damaged: &[DamagedPiece
 }
 
 /// Marks the pieces that an applied write has filled with damaged data, which would otherwise have valid checksums now.
+/// Pieces that were damaged before remember the write's epoch.
 pub fn mark_received(checksums: &Checksums, effect: &Effect, damaged: &[DamagedPiece]) -> Result<(), Errno> {
-    let Some((gfid, _)) = written_by(effect) else { return Ok(()) };
+    let Some((gfid, range)) = written_by(effect) else { return Ok(()) };
+    checksums.note_received_write(&gfid, range, effect.position.epoch.into())?;
     // The sums are equal if the damage was outside the written bytes.
     let is_bad = |(offset, sum): &DamagedPiece| sum.is_none() || *sum != checksums.known_sum(&gfid, *offset);
     checksums.mark_damaged(&gfid, &Vec::from_iter(damaged.iter().copied().filter(is_bad)))

@@ -59,7 +59,7 @@ use header::Header;
 use ledger::Ledger;
 pub use ledger::Verdict;
 use marks::{Marks, WrongSizes};
-pub use patches::Patch;
+pub use patches::{Patch, ResentWrite};
 use pieces::ALL;
 pub use pieces::{PIECE_BYTES, Sum, bytes_of, pieces_of, sum_of};
 use rustix::fs::{AtFlags, OFlags};

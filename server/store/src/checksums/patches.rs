@@ -8,7 +8,7 @@
 
 use super::Checksums;
 use super::ledger::{Ledger, read_piece};
-use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, ZEROS, only, sum_of};
+use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, ZEROS, only, pieces_of, sum_of};
 use crate::feed::Edit;
 use crate::fs::File;
 use brickfs_common::errno::Errno;
@@ -42,6 +42,32 @@ pub struct Details {
     changed_before: Option<Ranges>,
     /// A piece with the right values of the changed bytes, which outlast further damage.
     written: Vec<u8>,
+    /// The last of the changes that was resent after a failover.
+    resent: Option<ResentWrite>,
+}
+
+/// A write into a damaged piece that this brick has applied in a later epoch than its primary did. That primary may have
+/// the only intact copy, although it was never in sync in the epoch of the patch.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct ResentWrite {
+    epoch: u64,
+    /// The start and the end of the written bytes, counted from the start of the piece.
+    bounds: [u64; 2],
+    /// The checksum of those bytes.
+    sum: Sum,
+}
+
+impl ResentWrite {
+    /// The epoch in which the primary has applied it.
+    pub fn epoch(&self) -> u64 {
+        self.epoch
+    }
+
+    /// Whether a copy of the piece has the written bytes. One that lacks them may lack earlier writes too.
+    pub fn is_in(&self, copy: &[u8]) -> bool {
+        let [start, end] = self.bounds;
+        copy.get(start as usize..end as usize).is_some_and(|bytes| sum_of(bytes) == self.sum)
+    }
 }
 
 impl Undo {
@@ -159,9 +185,14 @@ impl Patch {
         self.undo.details.since
     }
 
-    /// Sets that epoch, which travels apart from the patch.
-    pub fn with_since(mut self, epoch: Option<u64>) -> Patch {
-        self.undo.details.since = epoch;
+    /// A replica that was in sync in the epoch of this write, and has it, has the unchanged bytes too.
+    pub fn resent(&self) -> Option<ResentWrite> {
+        self.undo.details.resent
+    }
+
+    /// Sets `since` and `resent`, which travel apart from the patch.
+    pub fn with_details(mut self, since: Option<u64>, resent: Option<ResentWrite>) -> Patch {
+        (self.undo.details.since, self.undo.details.resent) = (since, resent);
         self
     }
 
@@ -249,6 +280,26 @@ pub fn note(
 }
 
 impl Checksums {
+    /// Records the epoch of a write that another replica has sent, in the patches that have begun in a later one.
+    pub fn note_received_write(&self, gfid: &Gfid, range: Range<u64>, epoch: u64) -> Result<(), Errno> {
+        let note = |Ledger { header, .. }: &mut Ledger| {
+            let (pieces, mut is_changed) = (pieces_of(&range), false);
+            let keys = (gfid.0, pieces.start)..(gfid.0, pieces.end);
+            for ((_, piece), (undo, _)) in header.state.patches.0.range_mut(keys) {
+                let Range { start, end } = within(piece * PIECE_BYTES, range.clone());
+                if undo.details.since > Some(epoch)
+                    && undo.changed.covers(start..end)
+                    && let Some(bytes) = undo.details.written.get(start as usize..end as usize)
+                {
+                    undo.details.resent = Some(ResentWrite { epoch, bounds: [start, end], sum: sum_of(bytes) });
+                    is_changed = true;
+                }
+            }
+            if is_changed { header.save() } else { Ok(()) }
+        };
+        if range.is_empty() { Ok(()) } else { self.run(note).map(drop) }
+    }
+
     /// The changes of the damaged piece at an offset, if they are known.
     /// `current` is its content, which is empty if the disk cannot read it.
     pub fn patch(&self, gfid: &Gfid, offset: u64, current: &[u8]) -> Option<Patch> {

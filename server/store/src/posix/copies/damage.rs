@@ -6,7 +6,7 @@
 
 use super::PosixStore;
 use super::data::{self, DataState, Extent};
-use crate::checksums::{Checksums, Inspected, PIECE_BYTES, Patch, Received, Sum, Verdict, sum_of};
+use crate::checksums::{Checksums, Inspected, PIECE_BYTES, Patch, Received, ResentWrite, Sum, Verdict, sum_of};
 use crate::files::{DataFile as _, Reserved};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -42,6 +42,8 @@ pub(super) struct Details {
     is_copy: bool,
     /// This leaves out the changes that the patch has.
     unchanged_since: Option<u64>,
+    /// See `Patch::resent`.
+    resent: Option<ResentWrite>,
 }
 
 fn describe(checksums: &Checksums, gfid: &Gfid, offset: u64, size: u64) -> Result<(Damage, Vec<u8>), Errno> {
@@ -56,6 +58,7 @@ fn describe(checksums: &Checksums, gfid: &Gfid, offset: u64, size: u64) -> Resul
             .as_ref()
             .filter(|it| it.has_changes() || sum.is_none())
             .map_or(unchanged_since, Patch::since),
+        resent: patch.as_ref().filter(|it| it.has_changes()).and_then(Patch::resent),
     };
     Ok((Damage { offset, sum, patch, details }, data.to_vec()))
 }
@@ -149,7 +152,8 @@ pub(super) fn salvage(
         let (theirs, end) = as_sent(&own.data, piece.clone(), &sent, state);
         let end = end.max(details.end);
         left.least_size = left.least_size.max(end.min(sent.end));
-        let is_current = details.unchanged_since.is_some_and(|epoch| checksums.was_in_sync(epoch));
+        let is_current = details.unchanged_since.is_some_and(|epoch| checksums.was_in_sync(epoch))
+            || details.resent.is_some_and(|write| checksums.was_in_sync(write.epoch()) && write.is_in(&own.data));
         match decide(damage, theirs, &own, is_current) {
             Received::Provisional(bytes) if !details.is_in_doubt => {
                 let end = end.max(offset + own.data.len() as u64).min(sent.end);
@@ -212,7 +216,7 @@ fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Ins
         return Received::Unchanged;
     }
     // Even marked bytes may be verified ones that an earlier heal has kept.
-    let patch = patch.map(|patch| patch.with_since(details.unchanged_since));
+    let patch = patch.map(|patch| patch.with_details(details.unchanged_since, details.resent));
     let copy_of = (details.is_unconfirmed || details.is_copy).then(|| sum_of(&theirs));
     Received::Damaged { data: (!has_data).then_some(theirs), sum, patch, is_in_doubt, copy_of }
 }
