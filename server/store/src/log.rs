@@ -5,6 +5,9 @@
 //! Segment: 32 bytes of header (magic, version, generation), then records of
 //! (length u32, crc32c u32, postcard bytes); a zero length ends the segment.
 //!
+//! A power loss can keep a record and lose the end mark on the next page, which then has records of the segment's previous
+//! use. So from cluster version 9 on, checksums are *chained*: each also covers the generation and the previous checksum.
+//!
 //! The newest synced records may be only in the attributes of the file `tail` (see `crate::tail`). Opening the log moves them
 //! into their segment.
 
@@ -47,7 +50,7 @@ pub struct EffectLog {
     segments: [Arc<File>; 2],
     current: usize,
     generation: u64,
-    end: u64,
+    end: End,
     buffer: Vec<u8>,
     tail: Arc<Tail>,
     /// Where `start_tail` creates the holder. `None` once it has tried.
@@ -61,6 +64,32 @@ pub struct EffectLog {
     /// The records that were appended since the last rotation or the start, and how many fill a segment.
     #[cfg(any(test, feature = "simulated"))]
     pub(super) record_limit: (usize, Option<usize>),
+}
+
+/// The end of a segment's records.
+#[derive(Clone, Copy, PartialEq)]
+struct End {
+    offset: u64,
+    /// The checksum of the last record, or 0.
+    crc: u32,
+    /// The next record needs a chained checksum. Once one record has it, a plain one can only be a stale one.
+    is_chained: bool,
+}
+
+impl End {
+    const EMPTY: End = End { offset: HEADER_BYTES, crc: 0, is_chained: false };
+
+    /// The end after one more record.
+    fn after(self, generation: u64, body: &[u8]) -> End {
+        let seed = if self.is_chained { self.crc ^ generation as u32 } else { 0 };
+        End { offset: self.offset + 8 + body.len() as u64, crc: crc32c::crc32c_append(seed, body), ..self }
+    }
+
+    /// The same for a record that was read. `None` if it is torn or stale.
+    fn after_stored(self, generation: u64, body: &[u8], crc: u32) -> Option<End> {
+        let forms = [self, End { is_chained: true, ..self }];
+        forms.into_iter().map(|end| end.after(generation, body)).find(|end| end.crc == crc)
+    }
 }
 
 fn header(generation: u64) -> [u8; HEADER_BYTES as usize] {
@@ -116,8 +145,9 @@ impl EffectLog {
         }
         let current = usize::from(generations[1] > generations[0]);
         let mut effects = Vec::new();
-        read_records(&segments[1 - current], &mut effects).context("cannot read the effect log")?;
-        let end = read_records(&segments[current], &mut effects).context("cannot read the effect log")?;
+        let older = read_records(&segments[1 - current], &mut effects).context("cannot read the effect log")?;
+        let mut end = read_records(&segments[current], &mut effects).context("cannot read the effect log")?;
+        end.is_chained |= older.is_chained;
         let generation = generations[current];
         let (buffer, is_head_flushed) = (Vec::with_capacity(4096), Arc::new(AtomicBool::new(true)));
         let has_failed = Arc::default();
@@ -144,6 +174,11 @@ impl EffectLog {
     /// A write that fails with ENOSPC is repeated as long as `make_room` frees some space.
     pub fn on_full_disk(&mut self, make_room: impl Fn() -> bool + Send + Sync + 'static) {
         self.make_room = Box::new(make_room);
+    }
+
+    /// Chains the checksums of all further records. Releases before 0.5.0 would take the first of them for the log's end.
+    pub(crate) fn start_chain(&mut self) {
+        self.end.is_chained = true;
     }
 
     /// Lets commits use a tail, which releases before 0.5.0 would overlook. Only the first call counts.
@@ -219,7 +254,7 @@ impl EffectLog {
         if matches!(self.record_limit, (count, Some(most)) if count >= most) {
             return true;
         }
-        self.end + RECORD_MAX_BYTES + 8 > SEGMENT_BYTES
+        self.end.offset + RECORD_MAX_BYTES + 8 > SEGMENT_BYTES
     }
 
     /// Turns to the other segment, which loses its old records; `kept` are written at its head: the
@@ -240,10 +275,10 @@ impl EffectLog {
         self.write(next, &header(self.generation + 1), 0)?;
         self.generation += 1;
         self.current = next;
-        self.end = HEADER_BYTES;
+        self.end = End { is_chained: self.end.is_chained, ..End::EMPTY };
         for (index, effect) in kept.iter().enumerate() {
             // Half is for what comes.
-            if self.end > SEGMENT_BYTES / 2 {
+            if self.end.offset > SEGMENT_BYTES / 2 {
                 tracing::warn!(
                     left_out = kept.len() - index,
                     "the effect log has no room for all unacknowledged results"
@@ -269,17 +304,17 @@ impl EffectLog {
         buffer.extend_from_slice(&[0u8; 8]);
         let mut buffer = postcard::to_extend(effect, buffer).map_err(|_| Errno::EIO)?;
         let length = (buffer.len() - 8) as u32;
-        let crc = crc32c::crc32c(&buffer[8..]);
+        let end = self.end.after(self.generation, &buffer[8..]);
         buffer[..4].copy_from_slice(&length.to_le_bytes());
-        buffer[4..8].copy_from_slice(&crc.to_le_bytes());
+        buffer[4..8].copy_from_slice(&end.crc.to_le_bytes());
         buffer.extend_from_slice(&[0u8; 8]); // the end mark moves with the record
-        if u64::from(length) > RECORD_MAX_BYTES || self.end + buffer.len() as u64 > SEGMENT_BYTES {
+        if u64::from(length) > RECORD_MAX_BYTES || self.end.offset + buffer.len() as u64 > SEGMENT_BYTES {
             self.buffer = buffer;
             return Err(Errno::EFBIG);
         }
-        self.write(self.current, &buffer, self.end)?;
-        self.tail.note_append(self.generation, self.end, &buffer[..length as usize + 8]);
-        self.end += u64::from(length) + 8;
+        self.write(self.current, &buffer, self.end.offset)?;
+        self.tail.note_append(self.generation, self.end.offset, &buffer[..length as usize + 8]);
+        self.end = end;
         #[cfg(any(test, feature = "simulated"))]
         if crate::sim::switch::is_on() {
             tracing::debug!("logs {effect:?}");
@@ -308,7 +343,7 @@ fn take_over_tail(dir: &Path, segments: &[Arc<File>; 2], generations: [u64; 2]) 
 }
 
 fn complete_segment(segment: &File, carried: &Carried) -> std::io::Result<()> {
-    if read_records(segment, &mut Vec::new())? < carried.offset {
+    if read_records(segment, &mut Vec::new())?.offset < carried.offset {
         // The segment is damaged before the tail, or a rotation has begun to reuse it.
         return Ok(());
     }
@@ -323,15 +358,15 @@ fn complete_segment(segment: &File, carried: &Carried) -> std::io::Result<()> {
     segment.sync_data()
 }
 
-/// Reads the records of a segment into `effects`; answers the offset behind the last good one.
-fn read_records(file: &File, effects: &mut Vec<Effect>) -> std::io::Result<u64> {
+/// Reads the records of a segment into `effects`, up to the last good one.
+fn read_records(file: &File, effects: &mut Vec<Effect>) -> std::io::Result<End> {
     let (known, mut bytes) = (effects.len(), Vec::with_capacity(FIRST_READ_BYTES));
     // A read stops short of a bad sector, which does no harm if it lies beyond the end mark.
     loop {
         let offset = bytes.len() as u64;
         let count = rustix::io::retry_on_intr(|| fs::pread_spare(file, &mut bytes, offset))?;
-        let end = parse_records(&bytes, effects);
-        let has_end_mark = bytes.get(end as usize..).is_some_and(|rest| rest.starts_with(&[0; 8]));
+        let end = parse_segment(&bytes, effects);
+        let has_end_mark = bytes.get(end.offset as usize..).is_some_and(|rest| rest.starts_with(&[0; 8]));
         if has_end_mark || count == 0 || bytes.len() as u64 >= SEGMENT_BYTES {
             return Ok(end);
         }
@@ -340,24 +375,28 @@ fn read_records(file: &File, effects: &mut Vec<Effect>) -> std::io::Result<u64> 
     }
 }
 
-/// The same of the bytes of a segment.
+/// The same of the bytes of a segment. Returns the offset behind the last good record.
 pub fn parse_records(bytes: &[u8], effects: &mut Vec<Effect>) -> u64 {
-    let mut at = HEADER_BYTES as usize;
-    while at + 8 <= bytes.len() {
+    parse_segment(bytes, effects).offset
+}
+
+fn parse_segment(bytes: &[u8], effects: &mut Vec<Effect>) -> End {
+    let generation = bytes.get(8..).and_then(<[u8]>::first_chunk).map_or(0, |it| u64::from_le_bytes(*it));
+    let mut end = End::EMPTY;
+    while end.offset + 8 <= bytes.len() as u64 {
+        let at = end.offset as usize;
         let word = |i: usize| u32::from_le_bytes([bytes[i], bytes[i + 1], bytes[i + 2], bytes[i + 3]]);
         let (length, crc) = (word(at) as usize, word(at + 4));
         if length == 0 || length as u64 > RECORD_MAX_BYTES || at + 8 + length > bytes.len() {
             break;
         }
         let body = &bytes[at + 8..at + 8 + length];
-        if crc32c::crc32c(body) != crc {
-            break;
-        }
+        let Some(next) = end.after_stored(generation, body, crc) else { break };
         let Ok(effect) = postcard::from_bytes(body) else { break };
         effects.push(effect);
-        at += 8 + length;
+        end = next;
     }
-    at as u64
+    end
 }
 
 #[cfg(test)]
@@ -393,6 +432,24 @@ mod tests {
                       000000000000";
         assert_eq!(hex(&segment[32..32 + 8 + 0x2f]), golden);
         assert!(segment[32 + 8 + 0x2f..].iter().all(|b| *b == 0));
+    }
+
+    #[test]
+    fn chained_checksums_keep_their_golden_values_and_continue_after_reopening() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        EffectLog::create(&path).unwrap();
+        for index in 0..3 {
+            let (mut log, _) = EffectLog::open(&path).unwrap();
+            if index == 1 {
+                log.start_chain();
+            }
+            log.append(&effect(300)).unwrap();
+        }
+        let segment = std::fs::read(path.join("0")).unwrap();
+        let crc = |index: usize| u32::from_le_bytes(*segment[32 + index * (8 + 0x2f) + 4..].first_chunk().unwrap());
+        assert_eq!([0, 1, 2].map(crc), [0x52ce_c636, 0x3102_101b, 0xd83c_878b]);
+        assert_eq!(EffectLog::open(&path).unwrap().1, vec![effect(300); 3]);
     }
 
     #[test]
@@ -448,7 +505,7 @@ mod tests {
         EffectLog::create(&path).unwrap();
         let (mut log, _) = EffectLog::open(&path).unwrap();
         log.append(&effect(1)).unwrap();
-        let end = log.end;
+        let end = log.end.offset;
         log.append(&effect(2)).unwrap();
         log.segments[log.current].write_all_at(&[0xff], end + 12).unwrap();
         let (mut log, read) = EffectLog::open(&path).unwrap();

@@ -61,6 +61,9 @@ impl BrickCondition for PosixStore {
             self.upgrade_9.finish(&self.path, note_cluster_9);
             self.checksums.allow_doubts();
         }
+        if self.has_cluster_9() {
+            self.log.start_chain();
+        }
         if self.has_cluster_9() && self.syncing.may_use_tails() {
             self.log.start_tail();
         }

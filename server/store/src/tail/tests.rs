@@ -4,7 +4,7 @@ use super::*;
 use crate::condition::BrickCondition as _;
 use crate::files::FileStore as _;
 use crate::format::{BrickIdentity, initialise};
-use crate::log::{EffectLog, parse_records};
+use crate::log::{EffectLog, HEADER_BYTES, parse_records};
 use crate::posix::PosixStore;
 use crate::sim::disk::{Failure, SharedDisks, brick_path};
 use crate::{BrickStore as _, WritableStore as _};
@@ -104,6 +104,14 @@ fn a_brick_that_older_releases_may_open_has_no_tail() {
 }
 
 #[test]
+fn a_brick_that_older_releases_may_open_has_plain_checksums() {
+    let mut brick = Brick::before_upgrade();
+    brick.store.turn_log(&[effect(0)]).unwrap();
+    let (segment, body) = (fs::read(path("log/1")).unwrap(), postcard::to_allocvec(&effect(0)).unwrap());
+    assert_eq!(segment[HEADER_BYTES as usize + 4..][..4], crc32c::crc32c(&body).to_le_bytes());
+}
+
+#[test]
 fn a_flush_leaves_no_piece() {
     let brick = Brick::with_synced(3);
     assert!(carried().is_some());
@@ -175,6 +183,29 @@ fn records_are_synced_across_rotations() {
         brick.store.syncer(&[])().unwrap();
         brick.lose_power(false);
         assert!(recovered().ends_with(&[effects(10..17), effects(20..20 + count)].concat()), "{count}");
+    }
+}
+
+#[test]
+fn a_record_of_a_segments_previous_use_is_not_taken_for_the_newest() {
+    // The previous use may have been before the upgrade.
+    for is_upgraded_first in [true, false] {
+        let mut brick = if is_upgraded_first { Brick::with_synced(0) } else { Brick::before_upgrade() };
+        brick.sync_each(0..3);
+        let previous_use = fs::read(path("log/0")).unwrap();
+        brick.store.note_cluster_9();
+        for requests in [3..4, 4..6] {
+            brick.store.turn_log(&[]).unwrap();
+            brick.sync_each(requests);
+        }
+        brick.store.append(&effect(6)).unwrap();
+        let segment = File::open_with(path("log/0"), rustix::fs::OFlags::RDWR).unwrap();
+        // The disk gets the second record, but not the page that begins behind it.
+        let end = parse_records(&previous_use, &mut Vec::new());
+        let boundary = end - (end - HEADER_BYTES) / 3;
+        segment.write_all_at(&previous_use[boundary as usize..][..4096], boundary).unwrap();
+        brick.kill();
+        assert_eq!(recovered(), effects(3..6), "{is_upgraded_first}");
     }
 }
 
