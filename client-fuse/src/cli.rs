@@ -65,13 +65,13 @@ Examples:
 #[command(
     name = "brickfs",
     version,
-    override_usage = "brickfs [OPTIONS] [SOURCE] <MOUNTPOINT>",
+    override_usage = "brickfs [OPTIONS] [SOURCE] <MOUNTPOINT>\n       brickfs --upgrade <MOUNTPOINT>",
     help_template = HELP_TEMPLATE,
     after_help = AFTER_HELP
 )]
 struct Arguments {
     /// The optional source and the mount point. `HELP_TEMPLATE` describes them.
-    #[arg(required = true, num_args = 1..=2, value_name = "MOUNTPOINT", hide = true)]
+    #[arg(required_unless_present = "upgrade", num_args = 1..=2, value_name = "MOUNTPOINT", hide = true)]
     names: Vec<String>,
     /// Comma-separated mount options, listed below
     #[arg(short = 'o', value_name = "OPTIONS")]
@@ -105,6 +105,9 @@ struct Arguments {
     /// [default: on]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     poll: Option<bool>,
+    /// Make this program serve an existing mount. Open files, locks and containers carry on
+    #[arg(long, value_name = "MOUNTPOINT", exclusive = true)]
+    upgrade: Option<PathBuf>,
     /// Ignore unknown mount options
     #[arg(short = 's')]
     sloppy: bool,
@@ -196,17 +199,37 @@ pub struct MountPlan {
     pub status_fd: Option<i32>,
 }
 
+/// What the command line asks for.
+pub enum Task {
+    /// Mount, or change a mount's flags.
+    Mount(Box<MountPlan>),
+    /// Take over the mount on this directory.
+    Upgrade(PathBuf),
+}
+
 /// Reads the command line.
-pub fn read_arguments(arguments: impl Iterator<Item = OsString>) -> Result<MountPlan, ArgumentError> {
+pub fn read_arguments(arguments: impl Iterator<Item = OsString>) -> Result<Task, ArgumentError> {
     brickfs_packaging::write_manual_if_asked::<Arguments>(8);
     let mut typed = Arguments::try_parse_from(arguments).map_err(|error| {
         error.print().ok();
         ArgumentError::Shown(if error.use_stderr() { 1 } else { 0 })
     })?;
+    if let Some(mountpoint) = typed.upgrade.take() {
+        return Ok(Task::Upgrade(mountpoint));
+    }
     typed.mount_helper |= is_child_of_mount();
     let path = config_path(&typed)?;
     let config = read_config(&path)?;
-    plan_mount(typed, config, path)
+    plan_mount(typed, config, path).map(|plan| Task::Mount(Box::new(plan)))
+}
+
+/// Reads the command line of a mount that exists. The configuration file only helps to find the volume, and may have changed.
+pub fn read_arguments_again() -> anyhow::Result<MountPlan> {
+    let typed = Arguments::try_parse()?;
+    config_path(&typed).and_then(|path| plan_mount(typed, ClientConfig::default(), path)).map_err(|error| match error {
+        ArgumentError::Bad(line) => anyhow::anyhow!(line),
+        ArgumentError::Shown(_) => anyhow::anyhow!("cannot read the mount's options"),
+    })
 }
 
 /// mount(8) may reach this program through mount.fuse or an older mount.brickfs, which do not pass `--mount-helper`.

@@ -2,18 +2,20 @@
 
 use crate::adapter::Mount;
 use crate::cli::MountPlan;
-use crate::keeper::{self, Handover, Worker};
-use crate::kernel_mount::{MountPoint, change_flags, is_root, session_config};
+use crate::feed::Feed;
+use crate::keeper;
+use crate::kernel_mount::{MountPoint, change_flags, is_root};
 use crate::ledger::SharedLedger;
-use crate::linux::{Jobs, Linux};
+use crate::linux::Linux;
 use crate::logging;
 use crate::mount_command::{MountCommand, wait_for_outcome};
 use crate::reach::Connected;
 use crate::readahead;
-use crate::relay::Isolation;
 use crate::restart;
-use crate::shifts::Shifts;
+use crate::serving::Parts;
+use crate::upgrade;
 use crate::waiting::{Reached, wait_for_volume};
+use crate::worker::{Handover, Worker};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_client::open_files;
 use brickfs_client::records::Records;
@@ -22,7 +24,7 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::writeback::Failures;
 use brickfs_mount::{ATTRIBUTE_TIMEOUT, Fs, Inheritance, TIMEOUT};
 use fuser::{INodeNo, Session};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock, Weak, mpsc};
@@ -71,7 +73,21 @@ pub fn run_foreground(plan: &MountPlan) -> anyhow::Result<()> {
         plan.socket = std::env::var_os("BRICKFS_MOUNT_SOCKET").map(Into::into).or(plan.socket);
     }
     let session = logging::start(&plan, is_background).and_then(|()| start(&plan, &mut command));
-    let session = session.inspect_err(|error| command.report_failure(error));
+    run_until_unmounted(session.inspect_err(|error| command.report_failure(error)), is_background)
+}
+
+/// The same in a worker that the keeper has started from this program, after an upgrade.
+pub fn run_launched(worker: Worker, point: MountPoint) -> anyhow::Result<()> {
+    let plan = crate::cli::read_arguments_again().unwrap_or_else(|error| worker.give_up(&error));
+    let (is_background, plan) = (plan.status_fd.is_some(), MountPlan { mountpoint: point.path.clone(), ..plan });
+    // Programs depend on the mount, so it continues without a log if the file cannot be opened any more.
+    logging::start(&plan, is_background).ok();
+    keeper::crash_on_panic();
+    open_files::prepare();
+    run_until_unmounted(Ok(succeed(&plan, point, worker)), is_background)
+}
+
+fn run_until_unmounted(session: anyhow::Result<Serving>, is_background: bool) -> anyhow::Result<()> {
     // In the foreground `main` prints the error.
     let log = |error: &anyhow::Error| {
         if is_background {
@@ -122,7 +138,7 @@ fn refuse_second_mount(plan: &MountPlan, point: &MountPoint) -> anyhow::Result<(
 }
 
 /// A mount that answers.
-type Serving = (fuser::BackgroundSession, Volume, Arc<Fs>);
+pub type Serving = (fuser::BackgroundSession, Volume, Arc<Fs>);
 
 /// As root this returns in a worker (`keeper`). Another user's mount belongs to fuser, and ends with its process.
 fn start(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<Serving> {
@@ -130,21 +146,26 @@ fn start(plan: &MountPlan, command: &mut MountCommand) -> anyhow::Result<Serving
     refuse_second_mount(plan, &point)?;
     let worker = is_root().then(|| keeper::fork_workers(&point, command)).transpose()?;
     open_files::prepare();
-    match &worker {
-        Some(worker @ Worker { handover: Some(handover), .. }) => {
-            resume(plan, point, worker, handover).inspect_err(|error| {
-                tracing::error!("{error:#}");
-                keeper::crash();
-            })
-        }
-        _ => mount(plan, point, worker.as_ref(), command),
+    match worker {
+        Some(worker) if worker.handover.is_some() => Ok(succeed(plan, point, worker)),
+        worker => mount(plan, point, worker, command),
     }
+}
+
+/// Continues the mount of an earlier worker, or ends the process.
+fn succeed(plan: &MountPlan, point: MountPoint, mut worker: Worker) -> Serving {
+    let (upgrade, worker) = (worker.upgrade.take(), Arc::new(worker));
+    let serving = worker.handover.as_ref().context("nothing is mounted").and_then(|handover| match upgrade {
+        Some(upgrade) => upgrade::take_over(plan, point, (&worker, handover), upgrade),
+        None => resume(plan, point, &worker, handover),
+    });
+    serving.unwrap_or_else(|error| worker.give_up(&error))
 }
 
 fn mount(
     plan: &MountPlan,
     mut point: MountPoint,
-    worker: Option<&Worker>,
+    mut worker: Option<Worker>,
     command: &mut MountCommand,
 ) -> anyhow::Result<Serving> {
     keeper::accept_signals();
@@ -155,13 +176,12 @@ fn mount(
     command.check_not_interrupted()?;
     // Until here a signal just ends the process. From here on it must unmount.
     let signals = hear_signals()?;
-    let (host, jobs) = Linux::new();
-    let (fs, shifts, filesystem) = assemble(plan, &volume, host, root);
-    let mut kernel = plan.kernel.clone();
+    let (parts, filesystem) = Parts::assemble(plan, &volume, Linux::new(), root);
+    let (fs, mut kernel) = (parts.fs.clone(), plan.kernel.clone());
     if brickfs_common::snapshot::split_name(&plan.volume).1.is_some() {
         kernel.apply("ro");
     }
-    let session = match worker {
+    let session = match &mut worker {
         None => point.mount_as_user(filesystem, &source, &kernel)?,
         Some(worker) => {
             let (ledger, nothing) = inherit(worker);
@@ -172,9 +192,10 @@ fn mount(
         }
     };
     drop(lock);
+    let worker = worker.map(Arc::new);
     let finish = || -> anyhow::Result<fuser::BackgroundSession> {
         raise_readahead(&point, readahead::size_kib(volume.map().stripes, volume.round_trip()));
-        let session = serve(plan, worker, session, &shifts, jobs)?;
+        let session = parts.serve(session, worker.as_ref())?;
         obey_signals(signals, point.clone(), Arc::new(Arc::downgrade(&fs).into()))?;
         if kernel.writeback
             && worker.is_some()
@@ -197,12 +218,14 @@ fn mount(
 }
 
 /// Completes the FUSE handshake of a new mount, and gives the keeper what later workers need.
-fn shake_hands(worker: &Worker, filesystem: Mount, point: &MountPoint) -> anyhow::Result<Session<Mount>> {
+fn shake_hands(worker: &mut Worker, filesystem: Mount, point: &MountPoint) -> anyhow::Result<Session<Mount>> {
     let (failed, device) = ("the FUSE handshake with the kernel failed", worker.device.try_clone()?);
     let init = device.read_init().context(failed)?;
-    let session = device.into_session(filesystem, session_config(), &init, true).context(failed)?;
-    let device_number = point.own_device.clone().unwrap_or_default();
-    worker.hand_over(&Handover { device_number, init })?;
+    let (session, feed) = Feed::open(filesystem, &init).context(failed)?;
+    let (device_number, init_reply) = (point.own_device.clone().unwrap_or_default(), feed.init_reply.clone());
+    feed.connect(&device).context(failed)?;
+    rustix::io::write(&device, &init_reply).context(failed)?;
+    worker.hand_over(Handover { device_number, init, init_reply })?;
     Ok(session)
 }
 
@@ -212,20 +235,40 @@ fn inherit(worker: &Worker) -> (SharedLedger, Inheritance) {
     (ledger, Inheritance { records: Records::new(worker.log.clone()), ..inheritance })
 }
 
-/// Continues the mount of a worker that has died.
-fn resume(plan: &MountPlan, mut point: MountPoint, worker: &Worker, handover: &Handover) -> anyhow::Result<Serving> {
+/// What every later worker starts from.
+pub struct Restored {
+    /// For the mount's inodes.
+    pub ledger: SharedLedger,
+    /// What earlier workers have left.
+    pub inheritance: Inheritance,
+    /// The directory that is mounted.
+    pub root: ObjectRef,
+    /// The mount whose tables SIGUSR1 logs.
+    pub counted: Arc<OnceLock<Weak<Fs>>>,
+}
+
+/// Begins to obey signals, and reads the ledger.
+pub fn restore(mut point: MountPoint, worker: &Worker, handover: &Handover) -> anyhow::Result<Restored> {
     point.own_device = Some(handover.device_number.clone()).filter(|number| !number.is_empty());
     let (signals, counted) = (hear_signals()?, Arc::new(OnceLock::new()));
     keeper::accept_signals();
     obey_signals(signals, point, counted.clone())?;
-    let ((ledger, inheritance), (host, jobs)) = (inherit(worker), Linux::new());
+    let (ledger, inheritance) = inherit(worker);
     let root = inheritance.inodes.iter().find(|inode| INodeNo(inode.ino) == INodeNo::ROOT);
     let root = root.context("the mount's root directory is unknown")?.object;
+    Ok(Restored { ledger, inheritance, root, counted })
+}
+
+/// Continues the mount of a worker that has died.
+fn resume(plan: &MountPlan, point: MountPoint, worker: &Arc<Worker>, handover: &Handover) -> anyhow::Result<Serving> {
+    let (Restored { ledger, inheritance, root, counted }, (host, jobs)) =
+        (restore(point, worker, handover)?, Linux::new());
     restart::drop_old_pages(&worker.device, &inheritance, &host)?;
     let exit_code = if inheritance.had_backlog { crate::EXIT_MOUNT_FAILURE } else { 0 };
     let volume =
         restart::persist(plan, &worker.device, exit_code, || Some(Volume::restore(&inheritance.records, None)))?;
-    let (fs, shifts, filesystem) = assemble(plan, &volume, host, root);
+    let (parts, filesystem) = Parts::assemble(plan, &volume, (host, jobs), root);
+    let fs = parts.fs.clone();
     // The handshake ends the dead worker's leases, and only that worker knew which attributes the kernel has under them.
     std::thread::sleep(2 * ATTRIBUTE_TIMEOUT);
     volume.resume(&fs.inherit(Box::new(ledger), inheritance))?;
@@ -235,36 +278,11 @@ fn resume(plan: &MountPlan, mut point: MountPoint, worker: &Worker, handover: &H
     })?;
     restart::apply_releases(&worker.device, &fs, &volume);
     counted.get_or_init(|| Arc::downgrade(&fs));
-    let session = worker.device.try_clone()?.into_session(filesystem, session_config(), &handover.init, false);
-    let session = serve(plan, Some(worker), session.context("cannot continue the FUSE session")?, &shifts, jobs)?;
+    let (session, feed) = Feed::open(filesystem, &handover.init).context("cannot continue the FUSE session")?;
+    feed.connect(worker.device.try_clone()?)?;
+    let session = parts.serve(session, Some(worker))?;
     tracing::info!("restarted; files that were open for writing must be opened again");
     Ok((session, volume, fs))
-}
-
-fn assemble(plan: &MountPlan, volume: &Volume, host: Linux, root: ObjectRef) -> (Arc<Fs>, Arc<Shifts>, Mount) {
-    let fs = Fs::mount(volume, Arc::new(host), root, plan.consistency);
-    if plan.kernel.writeback {
-        fs.use_writeback();
-    }
-    let shifts = Arc::new(Shifts::new(volume.clone()));
-    let filesystem = Mount::new(fs.clone(), volume, root, shifts.clone(), plan);
-    (fs, shifts, filesystem)
-}
-
-/// Starts the threads that talk to the kernel.
-fn serve(
-    plan: &MountPlan,
-    worker: Option<&Worker>,
-    session: Session<Mount>,
-    shifts: &Shifts,
-    jobs: Jobs,
-) -> anyhow::Result<fuser::BackgroundSession> {
-    shifts.watch(session.as_fd().try_clone_to_owned().context("cannot watch /dev/fuse")?);
-    jobs.connect(&session)?;
-    let isolation = worker.and_then(|worker| Isolation::if_needed(&worker.device, &session));
-    let session = session.spawn().context("cannot start the FUSE session")?;
-    jobs.serve(&session.notifier(), isolation, plan.consistency)?;
-    Ok(session)
 }
 
 /// INIT alone leaves the kernel's readahead at 128 KiB. Asks the mount nothing, for it does not serve yet.

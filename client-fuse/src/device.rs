@@ -3,14 +3,11 @@
 //! A connection lasts while any of its descriptors is open. A request belongs to the descriptor that has read it, and fails
 //! with ECONNABORTED when that is closed. So every reader uses a clone, which dies with its process.
 
-use crate::adapter::Mount;
 use anyhow::Context as _;
 use brickfs_common::fop::PIECE_BYTES;
-use fuser::{Config, Session};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
@@ -71,6 +68,11 @@ impl Device {
             .context("cannot open /dev/fuse; is the kernel's fuse module loaded?")
     }
 
+    /// A descriptor from another program, with the releases that it has refused.
+    pub fn inherit(descriptor: OwnedFd, releases: VecDeque<(u64, u64)>) -> Device {
+        Device(descriptor, Arc::new(Mutex::new(releases)))
+    }
+
     /// Another descriptor of a mounted connection.
     #[allow(unsafe_code)]
     pub fn try_clone(&self) -> anyhow::Result<Device> {
@@ -102,26 +104,6 @@ impl Device {
         let mut buffer = vec![0; BUFFER_BYTES];
         let length = rustix::io::retry_on_intr(|| rustix::io::read(self, &mut buffer[..]))?;
         Ok(buffer[..length].to_vec())
-    }
-
-    /// Starts a session. fuser insists on reading INIT, so it gets that from a socket, which this descriptor then replaces.
-    /// The kernel gets the reply only if it still waits for one.
-    #[allow(unsafe_code)]
-    pub fn into_session(self, mount: Mount, config: Config, init: &[u8], is_new: bool) -> io::Result<Session<Mount>> {
-        let (ours, theirs) =
-            rustix::net::socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?;
-        rustix::io::write(&ours, init)?;
-        let session = Session::from_fd(mount, theirs, config.acl, config)?;
-        // SAFETY: both descriptors are open, and the session, which owns the second, has no thread yet.
-        if unsafe { libc::dup3(self.0.as_raw_fd(), session.as_fd().as_raw_fd(), libc::O_CLOEXEC) } < 0 {
-            return Err(io::Error::last_os_error());
-        }
-        if is_new {
-            let mut reply = [0; 4096];
-            let length = rustix::io::read(&ours, &mut reply)?;
-            rustix::io::write(&self, &reply[..length])?;
-        }
-        Ok(session)
     }
 
     /// Drops all cached pages of an inode. It may block until requests have been answered.

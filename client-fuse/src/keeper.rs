@@ -9,17 +9,22 @@
 //! When a worker dies, the kernel fails the requests that it had read, and queues new ones for the next. No request is ever
 //! given to a second worker, because an append or a rename could run twice. The keeper has one thread and sends no request
 //! to the mount or the network. A worker dies with it.
+//!
+//! A worker can also ask to be replaced by another program (`upgrade`). That program is on trial until it reports that it is
+//! ready. If it ends or is late, the last program takes over again. The keeper itself is never replaced.
 
 use crate::device::{Device, Watched};
 use crate::kernel_mount::MountPoint;
 use crate::ledger::Memory;
 use crate::mount_command::MountCommand;
 use crate::record_log::RecordLog;
+use crate::worker::{Report, Upgrade, Worker};
+use crate::{launch, messages};
 use anyhow::Context as _;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process};
 use std::io;
-use std::os::fd::{FromRawFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, FromRawFd as _, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
@@ -37,49 +42,8 @@ const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// After so many workers in a row have lived for less than `PAUSE`, the next starts after a `PAUSE` in which requests fail.
 const QUICK_DEATHS_MAX: u32 = 5;
 const PAUSE: Duration = Duration::from_secs(1);
-
-/// What the first worker tells the keeper once it has mounted.
-#[derive(Clone)]
-pub struct Handover {
-    /// The mount's device number as `MAJOR:MINOR`, or empty.
-    pub device_number: String,
-    /// The kernel's INIT request.
-    pub init: Vec<u8>,
-}
-
-impl Handover {
-    fn encode(&self) -> Vec<u8> {
-        [self.device_number.as_bytes(), &self.init].join(&0)
-    }
-
-    fn decode(message: &[u8]) -> Option<Handover> {
-        let mut parts = message.splitn(2, |byte| *byte == 0);
-        let device_number = String::from_utf8(parts.next()?.to_vec()).ok()?;
-        Some(Handover { device_number, init: parts.next()?.to_vec() })
-    }
-}
-
-/// What a worker gets from the keeper.
-pub struct Worker {
-    /// The keeper's descriptor, from which nobody reads.
-    pub device: Device,
-    /// The ledger.
-    pub memory: Memory,
-    /// The records of the client and the mount.
-    pub log: Arc<RecordLog>,
-    /// The number of earlier workers.
-    pub generation: u64,
-    /// `None` for the worker that has to mount.
-    pub handover: Option<Handover>,
-    to_keeper: UnixDatagram,
-}
-
-impl Worker {
-    /// From now on the keeper replaces this process if it dies.
-    pub fn hand_over(&self, handover: &Handover) -> anyhow::Result<()> {
-        self.to_keeper.send(&handover.encode()).map(drop).context("cannot reach the parent process")
-    }
-}
+/// For how long a new program may keep the mount waiting. That is a third of the lease on its locks.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 struct Keeper {
     /// For the next worker.
@@ -89,6 +53,12 @@ struct Keeper {
     signals: OwnedFd,
     /// SIGTERM or SIGINT has come. A worker may have died before it obeyed.
     is_ending: bool,
+    /// The program of the workers, unless that is the keeper's.
+    program: Option<OwnedFd>,
+    /// The program that the running worker has asked to be replaced by.
+    offered: Option<OwnedFd>,
+    /// The program of the running worker while that is on trial, and when the trial ends.
+    trial: Option<(OwnedFd, Instant)>,
 }
 
 /// Makes this process the keeper, and returns in each worker, which must call `accept_signals`. The process must have one
@@ -97,30 +67,41 @@ pub fn fork_workers(point: &MountPoint, command: &mut MountCommand) -> anyhow::R
     let (to_keeper, from_worker) = UnixDatagram::pair().context("cannot create a socket pair")?;
     from_worker.set_nonblocking(true)?;
     let (memory, log) = (Memory::new()?, Arc::new(RecordLog::new()?));
-    let next = Worker { device: Device::open()?, memory, log, generation: 0, handover: None, to_keeper };
+    let next = Worker { device: Device::open()?, memory, log, generation: 0, handover: None, upgrade: None, to_keeper };
     let signals = queue_signals().context("cannot watch for signals")?;
-    let mut keeper = Keeper { next, point: point.clone(), from_worker, signals, is_ending: false };
+    let mut keeper = Keeper {
+        next,
+        point: point.clone(),
+        from_worker,
+        signals,
+        is_ending: false,
+        program: None,
+        offered: None,
+        trial: None,
+    };
     let Some(mut worker) = fork().context("cannot start the serving process")? else { return Ok(keeper.next) };
     // The command waits until the pipe is closed.
     *command = MountCommand::inherit(None);
     let mut quick_deaths = 0;
     loop {
         let (started, status) = (Instant::now(), keeper.wait_for(worker));
-        let has_crashed = status.code().is_none_or(|code| code == EXIT_CRASHED);
-        let can_restart = keeper.handover().is_some() && !keeper.next.log.has_overflowed();
-        if !has_crashed || !can_restart || keeper.next.device.is_unmounted() {
-            end_like(status);
-        }
-        tracing::warn!("the serving process {} has died ({status}); starting another", worker.as_raw_nonzero());
         keeper.next.generation += 1;
-        quick_deaths = if started.elapsed() < PAUSE { quick_deaths + 1 } else { 0 };
-        if quick_deaths >= QUICK_DEATHS_MAX {
-            keeper.pause();
+        if !keeper.continue_upgrade(status) {
+            let has_crashed = status.code().is_none_or(|code| code == EXIT_CRASHED);
+            let can_restart = keeper.next.handover.is_some() && !keeper.next.log.has_overflowed();
+            if !has_crashed || !can_restart || keeper.next.device.is_unmounted() {
+                end_like(status);
+            }
+            tracing::warn!("the serving process {} has died ({status}); starting another", worker.as_raw_nonzero());
+            quick_deaths = if started.elapsed() < PAUSE { quick_deaths + 1 } else { 0 };
+            if quick_deaths >= QUICK_DEATHS_MAX {
+                keeper.pause();
+            }
         }
         worker = loop {
             match fork() {
                 Ok(Some(worker)) => break worker,
-                Ok(None) => return Ok(keeper.next),
+                Ok(None) => return Ok(keeper.into_worker()),
                 Err(error) => tracing::error!("cannot start the serving process: {error}"),
             }
             keeper.pause();
@@ -132,12 +113,60 @@ pub fn fork_workers(point: &MountPoint, command: &mut MountCommand) -> anyhow::R
 }
 
 impl Keeper {
-    fn handover(&mut self) -> Option<&Handover> {
-        let mut message = [0; 4096];
-        if let Ok(length) = self.from_worker.recv(&mut message) {
-            self.next.handover = Handover::decode(&message[..length]);
+    /// In a new worker: executes its program, unless that is this one.
+    fn into_worker(self) -> Worker {
+        let Some(program) = self.trial.as_ref().map(|(program, _)| program).or(self.program.as_ref()) else {
+            return self.next;
+        };
+        let Err(error) = launch::exec(program, &self.next, &self.point);
+        self.next.give_up(&error)
+    }
+
+    /// Takes the messages of the running worker.
+    fn take_reports(&mut self) {
+        while let Ok((report, descriptors)) = messages::receive(&self.from_worker) {
+            match (report, <[OwnedFd; 4]>::try_from(descriptors)) {
+                (Report::Mounted(handover), _) => self.next.handover = Some(handover),
+                (Report::Replace, Ok([program, rest @ ..])) => {
+                    (self.offered, self.next.upgrade) = (Some(program), Some(Upgrade::new(rest, None)));
+                    self.reply(true);
+                }
+                (Report::Replace, Err(_)) => self.reply(false),
+                (Report::Failed(reason), _) => self.fail_trial(format!("the new program has failed: {reason}")),
+                (Report::Ready, _) => {
+                    let is_late =
+                        self.trial.is_some() && self.next.upgrade.as_ref().is_some_and(|it| it.failure.is_some());
+                    if !is_late {
+                        self.program = self.trial.take().map(|(program, _)| program).or(self.program.take());
+                        self.next.upgrade = None;
+                    }
+                    self.reply(!is_late);
+                }
+            }
         }
-        self.next.handover.as_ref()
+    }
+
+    fn reply(&self, is_accepted: bool) {
+        // A worker that has died needs none.
+        messages::send(&self.from_worker, &is_accepted, &[]).ok();
+    }
+
+    /// Keeps the first reason why the program on trial has failed.
+    fn fail_trial(&mut self, reason: String) {
+        if let Some(upgrade) = self.next.upgrade.as_mut().filter(|_| self.trial.is_some()) {
+            upgrade.failure.get_or_insert(reason);
+        }
+    }
+
+    /// A worker has ended. Returns whether it has asked for a successor, or has failed its trial.
+    fn continue_upgrade(&mut self, status: ExitStatus) -> bool {
+        self.take_reports();
+        // The next worker must not find a reply that was meant for this one.
+        while rustix::net::recv(&self.next.to_keeper, &mut [0; 8], rustix::net::RecvFlags::DONTWAIT).is_ok() {}
+        self.fail_trial(format!("the new program has ended ({status})"));
+        let has_failed = self.trial.is_some();
+        self.trial = self.offered.take().map(|program| (program, Instant::now() + TRIAL_TIMEOUT));
+        has_failed || self.trial.is_some()
     }
 
     /// Forwards signals until the worker has ended.
@@ -145,10 +174,17 @@ impl Keeper {
         let (mut blocked, mut sampled) = (Vec::new(), Instant::now());
         loop {
             let tick = Timespec::try_from(TICK).unwrap_or_default();
-            rustix::event::poll(&mut [PollFd::new(&self.signals, PollFlags::IN)], Some(&tick)).ok();
+            let mut polled =
+                [self.signals.as_fd(), self.from_worker.as_fd()].map(|it| PollFd::from_borrowed_fd(it, PollFlags::IN));
+            rustix::event::poll(&mut polled, Some(&tick)).ok();
             self.take_signals(Some(worker));
             if let Some(status) = reap(worker, WaitOptions::NOHANG) {
                 return status;
+            }
+            self.take_reports();
+            if self.trial.as_ref().is_some_and(|(_, end)| *end <= Instant::now()) {
+                self.fail_trial(format!("the new program was not ready after {} s", TRIAL_TIMEOUT.as_secs()));
+                kill_process(worker, Signal::KILL).ok();
             }
             if sampled.elapsed() < TICK {
                 continue;
@@ -186,7 +222,7 @@ impl Keeper {
 
     /// Ends the connection, and leaves a dead mount.
     fn abort(&mut self) {
-        self.point.own_device = self.handover().map(|handover| handover.device_number.clone());
+        self.point.own_device = self.next.handover.as_ref().map(|handover| handover.device_number.clone());
         if let Err(error) = self.point.abort() {
             tracing::error!("cannot abort the connection to the kernel: {error:#}; run 'umount -f'");
             // A request may be queued for the second time, so no other worker may start.
@@ -254,13 +290,17 @@ fn fork() -> io::Result<Option<Pid>> {
     if !is_tied || rustix::process::getppid() != Some(keeper) {
         crash();
     }
-    // A panic would otherwise end one thread, and leave its requests unanswered.
+    crash_on_panic();
+    Ok(None)
+}
+
+/// A panic would otherwise end one thread of a worker, and leave its requests unanswered.
+pub fn crash_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         report(panic);
         crash();
     }));
-    Ok(None)
 }
 
 /// Ends a worker at once, so that the keeper starts another.

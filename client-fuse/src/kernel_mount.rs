@@ -10,6 +10,7 @@ use brickfs_client::mount_table::{self, FS_TYPE};
 use fuser::{Config, MountOption, Session, SessionACL};
 use rustix::fs::{AtFlags, Mode, OFlags, StatxFlags};
 use rustix::mount::{MountFlags, UnmountFlags};
+use serde::{Deserialize, Serialize};
 use std::ffi::CString;
 use std::fs::{File, TryLockError};
 use std::os::fd::{AsFd as _, AsRawFd as _};
@@ -18,7 +19,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Threads that read requests of the kernel; none of them ever blocks.
-const FUSE_THREADS: usize = 2;
+pub const FUSE_THREADS: usize = 2;
 /// For tests: names an unused block device, on which the mount is made as `fuseblk`. That receives syncfs since Linux 6.18.
 const FUSEBLK_VARIABLE: &str = "BRICKFS_TEST_FUSEBLK";
 /// The mount table shows no options of a FUSE program's own. By this one, which limits no read, `umount.fuse.brickfs` knows a
@@ -27,7 +28,7 @@ const WRITEBACK_MARKER: &str = "max_read=1073741824";
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A directory to mount on.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct MountPoint {
     /// Without symbolic links. A path that leads through the mount, such as DIR/., could not be walked before it serves.
     pub path: PathBuf,
@@ -169,11 +170,10 @@ pub fn change_flags(path: &Path, namespace: Option<&Path>, options: &KernelOptio
         .with_context(|| format!("cannot remount {}", path.display()))
 }
 
-/// How fuser serves a mount of this user.
+/// How fuser serves a mount of this user. Its threads share one descriptor, which an upgrade passes on.
 pub fn session_config() -> Config {
     let mut config = Config::default();
     config.n_threads = Some(FUSE_THREADS);
-    config.clone_fd = true;
     config.acl = if is_root() { SessionACL::All } else { SessionACL::Owner };
     config
 }

@@ -11,7 +11,7 @@ use rustix::fs::MemfdFlags;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 use rustix::process::{Resource, getrlimit};
 use std::collections::HashMap;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Release};
 
@@ -36,27 +36,42 @@ fn sparse_file(bytes: u64) -> Option<OwnedFd> {
 
 /// The shared memory. It is never unmapped, and only the pages in use take memory.
 #[derive(Clone, Copy)]
-pub struct Memory(&'static [AtomicU64]);
+pub struct Memory(&'static [AtomicU64], Option<&'static OwnedFd>);
 
 impl Memory {
     /// Memory that later children of this process share.
-    #[allow(unsafe_code)]
     pub fn new() -> anyhow::Result<Memory> {
         let system = rustix::system::sysinfo();
         let records = system.totalram as usize / KERNEL_BYTES_PER_INODE * system.mem_unit as usize;
         let words = (HEADER_WORDS + records * RECORD_WORDS).next_multiple_of(STEP_WORDS);
+        Memory::map(words, sparse_file((words * size_of::<u64>()) as u64))
+    }
+
+    /// The memory of another program's `file`.
+    pub fn open(file: OwnedFd) -> anyhow::Result<Memory> {
+        Memory::map(usize::try_from(rustix::fs::fstat(&file)?.st_size)? / size_of::<u64>(), Some(file))
+    }
+
+    /// The file that has the memory, if there is one.
+    pub fn file(self) -> Option<BorrowedFd<'static>> {
+        self.1.map(AsFd::as_fd)
+    }
+
+    #[allow(unsafe_code)]
+    fn map(words: usize, file: Option<OwnedFd>) -> anyhow::Result<Memory> {
+        let file: Option<&'static OwnedFd> = file.map(|file| &*Box::leak(Box::new(file)));
         let (bytes, access) = (words * size_of::<u64>(), ProtFlags::READ | ProtFlags::WRITE);
         let (anywhere, flags) = (std::ptr::null_mut(), MapFlags::SHARED | MapFlags::NORESERVE);
-        // SAFETY: the new mapping is aligned, filled with zeros and never unmapped, and all access to it is atomic.
+        // SAFETY: the new mapping is aligned, initialised and never unmapped, and all access to it is atomic.
         unsafe {
-            let start = match sparse_file(bytes as u64) {
+            let start = match file {
                 Some(file) => rustix::mm::mmap(anywhere, bytes, access, flags, file, 0),
                 None => rustix::mm::mmap_anonymous(anywhere, bytes, access, flags),
             };
             let start = start.context("cannot map the memory for the inode table")?;
             // A core dump would allocate all of it.
             rustix::mm::madvise(start, bytes, Advice::LinuxDontDump).ok();
-            Ok(Memory(std::slice::from_raw_parts(start.cast(), words)))
+            Ok(Memory(std::slice::from_raw_parts(start.cast(), words), file))
         }
     }
 

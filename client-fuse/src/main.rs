@@ -5,13 +5,16 @@ mod attributes;
 mod cli;
 mod daemon;
 mod device;
+mod feed;
 mod hosts;
 mod keeper;
 mod kernel_mount;
 mod lanes;
+mod launch;
 mod ledger;
 mod linux;
 mod logging;
+mod messages;
 mod mount_command;
 mod mount_options;
 mod namespace;
@@ -20,10 +23,13 @@ mod readahead;
 mod record_log;
 mod relay;
 mod restart;
+mod serving;
 mod shifts;
 mod snapshots;
 mod unmount_helper;
+mod upgrade;
 mod waiting;
+mod worker;
 
 use brickfs_client::stderr_log::print_error;
 use std::process::ExitCode;
@@ -34,13 +40,17 @@ const EXIT_MOUNT_FAILURE: u8 = 32;
 const EXIT_USAGE: u8 = 1;
 
 fn main() -> ExitCode {
+    if let Some(launched) = launch::inherited() {
+        return exit_code(launched.and_then(|(worker, point)| daemon::run_launched(worker, point)));
+    }
     if let [_, first, mountpoint] = &Vec::from_iter(std::env::args_os())[..]
         && first == unmount_helper::ARGUMENT
     {
         return exit_code(unmount_helper::finish_writeback(mountpoint.as_ref()));
     }
     let plan = match cli::read_arguments(std::env::args_os()) {
-        Ok(plan) => plan,
+        Ok(cli::Task::Mount(plan)) => *plan,
+        Ok(cli::Task::Upgrade(mountpoint)) => return exit_code(upgrade::command::run(&mountpoint)),
         Err(cli::ArgumentError::Shown(code)) => return ExitCode::from(code),
         Err(cli::ArgumentError::Bad(line)) => {
             print_error(&format!("brickfs: {line}"));

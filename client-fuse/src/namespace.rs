@@ -5,16 +5,17 @@
 
 use anyhow::{Context as _, anyhow};
 use rustix::thread::{LinkNameSpaceType, UnshareFlags};
+use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 /// Identifies a mount namespace without keeping it alive. An open descriptor would keep a container's mounts after its exit.
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct Namespace(Option<Other>);
 
-#[derive(Clone)]
+#[derive(Clone, Serialize, Deserialize)]
 struct Other {
     path: PathBuf,
     inode: u64,

@@ -6,16 +6,19 @@
 use crate::ledger::{Memory, STEP_WORDS};
 use brickfs_client::records::{Key, Store};
 use brickfs_common::ids::Gfid;
+use rustix::time::{ClockId, clock_gettime};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// The words of the header. The second half leaves as many unused.
 const END: usize = 0;
 const HAS_OVERFLOWED: usize = 1;
-const HEADER_WORDS: usize = 2;
+/// `Store::origin`, in nanoseconds of the monotonic clock.
+const ORIGIN: usize = 2;
+const HEADER_WORDS: usize = 3;
 /// An entry begins with its table, flag and length in one word, and the rest of its key in four. Its value follows.
 const KEY_WORDS: usize = 5;
 const HAS_VALUE: u64 = 1 << 8;
@@ -35,12 +38,33 @@ fn value_bytes(head: &AtomicU64) -> usize {
     (head.load(Relaxed) >> LENGTH_SHIFT) as usize
 }
 
+fn monotonic_nanoseconds() -> u64 {
+    let now = clock_gettime(ClockId::Monotonic);
+    now.tv_sec as u64 * 1_000_000_000 + now.tv_nsec as u64
+}
+
 impl RecordLog {
     /// An empty log that later children of this process share.
     pub fn new() -> anyhow::Result<RecordLog> {
         let memory = Memory::new()?;
         memory.words()[END].store(HEADER_WORDS as u64, Release);
-        Ok(RecordLog { memory, origin: Instant::now(), live_words: Mutex::new(0) })
+        memory.words()[ORIGIN].store(monotonic_nanoseconds(), Release);
+        Ok(RecordLog::open(memory))
+    }
+
+    /// The log that another program has left in this memory.
+    pub fn open(memory: Memory) -> RecordLog {
+        let (now, age) = (Instant::now(), monotonic_nanoseconds().saturating_sub(memory.words()[ORIGIN].load(Acquire)));
+        RecordLog {
+            memory,
+            origin: now.checked_sub(Duration::from_nanos(age)).unwrap_or(now),
+            live_words: Mutex::new(0),
+        }
+    }
+
+    /// The memory that it lies in.
+    pub fn memory(&self) -> Memory {
+        self.memory
     }
 
     /// Whether a change has found no room. The records must not be used then.

@@ -1,7 +1,8 @@
 //! What a mount saves while it runs, so that another process can continue as the same client after a crash.
 //!
 //! Each part of the client and the mount writes its own `Table`, before a server or a program can rely on the change. The
-//! process can die between any two records. Only the same program reads them, so their encoding has no version.
+//! process can die between any two records. After `brickfs --upgrade` another release reads them, so a change of their
+//! encoding needs a new `STATE_VERSION` in `client-fuse`.
 
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
@@ -106,7 +107,8 @@ impl Records {
         self.0.get().is_some()
     }
 
-    pub(crate) fn origin(&self) -> Option<Instant> {
+    /// See `Store::origin`.
+    pub fn origin(&self) -> Option<Instant> {
         self.0.get().map(|store| store.origin())
     }
 

@@ -38,4 +38,4 @@ pub use kernel::{
 };
 pub use ledger::{Inheritance, InodeRecord, Ledger};
 pub use ops::DRAIN_XATTR;
-pub use state::ATTRIBUTE_TIMEOUT;
+pub use state::{ATTRIBUTE_TIMEOUT, Handover, Obstacle};

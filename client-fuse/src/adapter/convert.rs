@@ -3,8 +3,9 @@
 use brickfs_client::volume::Caller;
 use brickfs_common::attr::{Attr, Kind, SetTime, Timestamp};
 use brickfs_common::errno::Errno;
-use brickfs_mount::UNKNOWN_ID;
-use fuser::{FileAttr, FileType, INodeNo, Owner, Request, TimeOrNow};
+use brickfs_common::locks::{LockKind, LockRange};
+use brickfs_mount::{Locking, UNKNOWN_ID};
+use fuser::{FileAttr, FileHandle, FileType, INodeNo, LockOwner, Owner, Request, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Preferred size of I/O shown by stat(2), in bytes.
@@ -24,6 +25,24 @@ pub fn creator(request: &Request, owner: Owner) -> Caller {
 /// its own permission check has to suffice. Other requests keep the unknown UID, so that they always clear setuid bits.
 pub fn checked_caller(request: &Request) -> Caller {
     Caller { uid: request.uid().unwrap_or(0), ..caller(request) }
+}
+
+/// A lock or an unlock.
+pub fn locking(
+    (ino, fh, owner): (INodeNo, FileHandle, LockOwner),
+    (first, last): (u64, u64),
+    typ: i32,
+    pid: u32,
+    waits: bool,
+) -> Result<Locking, Errno> {
+    let kind = match typ {
+        libc::F_RDLCK => Some(LockKind::Shared),
+        libc::F_WRLCK => Some(LockKind::Exclusive),
+        libc::F_UNLCK => None,
+        _ => return Err(Errno::EINVAL),
+    };
+    let range = LockRange::new(first, last)?;
+    Ok(Locking { ino: ino.0, handle: fh.0, owner: owner.0, range, kind, pid, waits })
 }
 
 /// An errno as fuser has it.

@@ -1,12 +1,17 @@
 //! The FUSE adapter: decodes, calls the file system, replies. fuser's types stop here.
 
+mod controls;
 mod convert;
 mod failed_lookups;
 mod file_handles;
+mod gate;
 mod lock_waits;
 mod replies;
 mod requests;
 mod short_offsets;
+
+pub use controls::{Controls, Requests};
+pub use gate::PAUSE_XATTR;
 
 use crate::cli::MountPlan;
 use crate::shifts::Shifts;
@@ -18,8 +23,9 @@ use brickfs_mount::{BACKGROUND_MAX, Consistency, Fs, Listing};
 use convert::caller;
 use failed_lookups::FailedLookups;
 use file_handles::FileHandles;
-use fuser::{FileHandle, INodeNo, InitFlags, KernelConfig, Request};
-use lock_waits::LockWaits;
+use fuser::{FileHandle, INodeNo, InitFlags, KernelConfig, ReplyEmpty, Request};
+use gate::Gate;
+use lock_waits::{LockRequest, LockWaits};
 use replies::Reply;
 use short_offsets::ShortOffsets;
 use std::sync::Arc;
@@ -46,7 +52,7 @@ pub struct Mount {
     /// The kernel allows shared mappings of files that bypass the page cache (Linux 6.6 and later).
     maps_direct_files: bool,
     /// With `enable-ino32`.
-    short_offsets: Option<ShortOffsets>,
+    short_offsets: Option<Arc<ShortOffsets>>,
     /// O_DIRECT on a gateway. An NFS server does not open and close files when its clients do, so cached pages would stay
     /// stale, and the error of a buffered write could miss the descriptor that commits it.
     added_open_flags: i32,
@@ -54,6 +60,7 @@ pub struct Mount {
     file_handles: Option<Arc<FileHandles>>,
     failed_lookups: Option<Arc<FailedLookups>>,
     lock_waits: LockWaits,
+    gate: Arc<Gate>,
 }
 
 impl Mount {
@@ -62,7 +69,7 @@ impl Mount {
         if plan.ino32 {
             fs.use_32_bit_inodes();
         }
-        let short_offsets = plan.ino32.then(ShortOffsets::default);
+        let short_offsets = plan.ino32.then(Arc::default);
         Mount {
             file_handles: FileHandles::new(&fs, volume, plan),
             snapshots: Snapshots::new(fs.clone(), volume, root),
@@ -75,6 +82,7 @@ impl Mount {
             short_offsets,
             failed_lookups: FailedLookups::if_needed(),
             lock_waits: LockWaits::default(),
+            gate: Arc::default(),
         }
     }
 
@@ -115,9 +123,21 @@ impl Mount {
     where
         F: Future<Output = Result<T, Errno>> + Send + 'static,
     {
-        let fs = self.fs.clone();
-        brickfs_mount::spawn(async move { done(operation(fs).await) });
+        let (fs, running) = (self.fs.clone(), self.gate.enter());
+        brickfs_mount::spawn(async move {
+            done(operation(fs).await);
+            drop(running);
+        });
         self.shifts.end_request();
+    }
+
+    fn lock(&self, ino: INodeNo, request: LockRequest, waits: bool, reply: ReplyEmpty) {
+        // Nobody can change a snapshot, so its locks need not exclude anything.
+        if self.is_in_snapshots(ino) {
+            return self.answer(replies::empty(reply), Ok(()));
+        }
+        let lock_waits = self.lock_waits.clone();
+        self.run(replies::empty(reply), move |fs| lock_waits.run(fs, request, waits));
     }
 
     /// Like `run`, for an operation that changes an inode or the names in it.
@@ -172,10 +192,11 @@ impl Mount {
                 reply.finish(result);
             }),
             (Some((offset, mut reply)), None) => {
-                let fs = self.fs.clone();
+                let (fs, running) = (self.fs.clone(), self.gate.enter());
                 brickfs_mount::spawn(async move {
                     let result = fs.list(caller, fh.0, (offset, plus), &mut *reply).await;
                     reply.finish(result);
+                    drop(running);
                 });
             }
         }

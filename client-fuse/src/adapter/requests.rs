@@ -1,13 +1,14 @@
 //! Decodes each FUSE request, and starts its operation.
 
-use super::convert::{caller, checked_caller, creator, fuse_errno, set_time};
-use super::{Mount, replies};
+use super::convert::{caller, checked_caller, creator, fuse_errno, locking, set_time};
+use super::lock_waits::LockRequest;
+use super::{Mount, PAUSE_XATTR, replies};
 use crate::snapshots::{DIRECTORY, ROOT_INO};
 use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Making, RenameFlags};
-use brickfs_common::locks::{LockKind, LockRange};
-use brickfs_mount::{Creating, End, Locking, Told, Writing};
+use brickfs_common::locks::LockRange;
+use brickfs_mount::{Creating, End, Told, Writing};
 use bytes::Bytes;
 use fuser::{
     BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Forget, INodeNo, IoctlFlags, KernelConfig,
@@ -23,23 +24,6 @@ use std::time::SystemTime;
 
 fn bytes(text: &OsStr) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
-}
-
-fn locking(
-    (ino, fh, owner): (INodeNo, FileHandle, LockOwner),
-    (first, last): (u64, u64),
-    typ: i32,
-    pid: u32,
-    waits: bool,
-) -> Result<Locking, Errno> {
-    let kind = match typ {
-        libc::F_RDLCK => Some(LockKind::Shared),
-        libc::F_WRLCK => Some(LockKind::Exclusive),
-        libc::F_UNLCK => None,
-        _ => return Err(Errno::EINVAL),
-    };
-    let range = LockRange::new(first, last)?;
-    Ok(Locking { ino: ino.0, handle: fh.0, owner: owner.0, range, kind, pid, waits })
 }
 
 impl Filesystem for Mount {
@@ -359,13 +343,7 @@ impl Filesystem for Mount {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        // Nobody can change a snapshot, so its locks need not exclude anything.
-        if self.is_in_snapshots(ino) {
-            return self.answer(replies::empty(reply), Ok(()));
-        }
-        let locking = locking((ino, fh, lock_owner), (start, end), typ, pid, sleep);
-        let (caller, done) = self.lock_waits.track(req, locking.as_ref().ok(), replies::empty(reply));
-        self.run(done, async move |fs| fs.set_lock(caller, locking?).await);
+        self.lock(ino, LockRequest::new(req, (ino, fh, lock_owner), [start, end], (typ, pid), false), sleep, reply);
     }
 
     fn flock(
@@ -379,12 +357,12 @@ impl Filesystem for Mount {
         sleep: bool,
         reply: ReplyEmpty,
     ) {
-        if self.is_in_snapshots(ino) {
-            return self.answer(replies::empty(reply), Ok(()));
-        }
-        let locking = locking((ino, fh, lock_owner), (0, LockRange::END), typ, pid, sleep);
-        let (caller, done) = self.lock_waits.track(req, locking.as_ref().ok(), replies::empty(reply));
-        self.run(done, async move |fs| fs.flock(caller, locking?).await);
+        self.lock(
+            ino,
+            LockRequest::new(req, (ino, fh, lock_owner), [0, LockRange::END], (typ, pid), true),
+            sleep,
+            reply,
+        );
     }
 
     fn release(
@@ -482,6 +460,11 @@ impl Filesystem for Mount {
     }
 
     fn getxattr(&self, req: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        if name == PAUSE_XATTR {
+            reply.error(fuse_errno(Errno::ENODATA));
+            self.gate.pass();
+            return self.shifts.end_request();
+        }
         let (caller, name) = (caller(req), bytes(name));
         if let Some(node) = self.snapshot_node(ino) {
             return self.browse(replies::xattr(reply, size), async move |it| it.get_xattr(caller, &node, name).await);

@@ -52,6 +52,19 @@ impl ShortOffsets {
         Some((long, Box::new(Shortened { reply, numbering, has_entries: false, is_exhausted: false })))
     }
 
+    /// The long offsets of each open directory, for an upgrade.
+    pub fn save(&self) -> Vec<(u64, Vec<u64>)> {
+        lock(&self.0).iter().map(|(handle, numbering)| (*handle, lock(numbering).long.clone())).collect()
+    }
+
+    /// Continues with them.
+    pub fn restore(&self, saved: Vec<(u64, Vec<u64>)>) {
+        for (handle, long) in saved {
+            let short = long.iter().copied().zip(1..).collect();
+            lock(&self.0).insert(handle, Arc::new(Mutex::new(Numbering { long, short })));
+        }
+    }
+
     /// Forgets a directory that was closed.
     pub fn release(&self, handle: u64) {
         lock(&self.0).remove(&handle);

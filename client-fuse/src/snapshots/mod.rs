@@ -321,7 +321,6 @@ impl Snapshots {
 }
 
 /// For a program that takes the mount over.
-#[allow(dead_code, reason = "nothing hands a mount over yet")]
 impl Snapshots {
     /// Whether all requests have been answered.
     pub fn is_idle(&self) -> bool {

@@ -410,6 +410,12 @@ impl<A> WriteQueues<A> {
         Some(*errno)
     }
 
+    /// The errors that descriptors have to report, and whether a close has shown each. A mount's successor takes them over.
+    #[doc(hidden)]
+    pub fn errors(&mut self) -> &mut HashMap<u64, (Errno, bool)> {
+        &mut self.errors
+    }
+
     /// A descriptor is gone: what it had to report and nobody asked for.
     pub fn forget_handle(&mut self, ino: u64, handle: u64) -> Option<Errno> {
         if let Some(queue) = self.queues.get_mut(&ino) {

@@ -9,6 +9,7 @@
 use brickfs_client::records::{self, Records};
 use brickfs_common::fop::{Fop, FopReply};
 use brickfs_common::ids::{Gfid, SetId};
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 
 const FILES_MAX: usize = 1 << 14;
@@ -112,7 +113,32 @@ pub struct Durability {
     losses: u64,
 }
 
+/// What an upgrade keeps beside the records.
+#[derive(Serialize, Deserialize)]
+pub struct SavedDurability {
+    writers: Vec<(Gfid, Vec<u64>)>,
+    /// `Durability::losses`, if any change is not flushed.
+    losses: Option<u64>,
+}
+
 impl Durability {
+    pub fn save(&self) -> SavedDurability {
+        let open = self.files.objects.iter().filter(|(_, file)| !file.writers.is_empty());
+        let writers = open.map(|(gfid, file)| (*gfid, file.writers.clone())).collect();
+        SavedDurability { writers, losses: (self.sent > self.flushed).then_some(self.losses) }
+    }
+
+    /// To be called after `restore`.
+    pub fn take_over(&mut self, SavedDurability { writers, losses }: SavedDurability) {
+        for (gfid, writers) in writers {
+            self.files.objects.entry(gfid).and_modify(|file| file.writers = writers);
+        }
+        if let Some(losses) = losses {
+            self.assume_unflushed();
+            self.losses = losses;
+        }
+    }
+
     /// Takes over the unsynced changes of earlier processes, and saves later ones.
     pub fn restore(&mut self, records: &Records) {
         self.files.restore(records, records::Table::UnsyncedFiles);

@@ -7,6 +7,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, Making};
 use brickfs_common::ids::Gfid;
 use brickfs_common::writeback::Failures;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A call that reports a failure of its object, or of anything below it, once.
@@ -19,7 +20,7 @@ pub enum Reporter {
 }
 
 /// See the module.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct LateFailures {
     /// By object, the error that each `Reporter` has yet to return.
     unreported: BTreeMap<Gfid, [Option<Errno>; 2]>,

@@ -25,13 +25,12 @@ mod late_failures;
 mod order;
 mod pace;
 mod reports;
+mod succession;
 
 use crate::tables::Tables;
 use crate::tables::private::PrivateTrees;
 use backlog::{Backlog, Event};
 pub use backlog::{Entry, Guard, Place};
-use brickfs_client::mistakes::Mistake;
-use brickfs_client::records::Records;
 use brickfs_client::volume::Caller;
 use brickfs_client::write_behind::{Action, Change, Piece, PieceId, Range, Setting, Waiter, Write, WriteQueues};
 use brickfs_common::errno::Errno;
@@ -50,6 +49,7 @@ use order::{Backlogged, Rule};
 use reports::Reports;
 use std::collections::{HashMap, VecDeque};
 use std::time::Instant;
+pub use succession::SavedChanges;
 
 /// What the driver has to do.
 pub enum Step<W> {
@@ -455,24 +455,6 @@ impl<W> Changes<W> {
     /// The same for one descriptor.
     pub fn fail_descriptor(&mut self, handle: u64) {
         self.reports.fail_descriptor(handle);
-    }
-
-    /// Takes over the unsynced changes and unreported losses of earlier processes, and saves later ones.
-    pub fn restore(&mut self, records: &Records) {
-        if !Mistake::RestartForgetsUnsynced.is_planted() {
-            self.durability.restore(records);
-        }
-        self.reports.restore(records);
-        self.incomplete.restore(records);
-    }
-
-    /// An earlier process has died with its queues and its unreported errors. The next syncfs flushes the volume and fails.
-    pub fn inherit(&mut self, had_backlog: bool) {
-        self.durability.assume_unflushed();
-        self.reports.fail_mount(Errno::EIO);
-        if had_backlog {
-            self.late_failures.add_lost_backlog();
-        }
     }
 
     /// Makes the next fsync of a file fail.

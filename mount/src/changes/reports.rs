@@ -14,6 +14,7 @@ use brickfs_client::mistakes::Mistake;
 use brickfs_client::records::{Records, Table};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap, HashSet};
 
 /// Most files whose loss waits for a later descriptor.
@@ -43,6 +44,15 @@ pub struct Reports {
     reported: u64,
 }
 
+/// What an upgrade keeps beside the records.
+#[derive(Serialize, Deserialize)]
+pub struct SavedReports {
+    /// The handle, `loss` and `late_error` of each descriptor that has something to report.
+    descriptors: Vec<(u64, Option<bool>, Option<Errno>)>,
+    /// For the next syncfs.
+    error: Option<Errno>,
+}
+
 fn fail_if(is_failed: bool) -> Result<(), Errno> {
     if is_failed { Err(Errno::EIO) } else { Ok(()) }
 }
@@ -52,6 +62,20 @@ impl Reports {
     pub fn restore(&mut self, records: &Records) {
         self.unreported.extend(records.keys(Table::UnreportedLosses).into_iter().map(|key| key.gfid));
         self.records = records.clone();
+    }
+
+    pub fn save(&self) -> SavedReports {
+        let failed = self.descriptors.iter().filter(|(_, it)| it.loss.is_some() || it.late_error.is_some());
+        let descriptors = failed.map(|(handle, it)| (*handle, it.loss, it.late_error)).collect();
+        SavedReports { descriptors, error: self.error.filter(|_| self.failures > self.reported) }
+    }
+
+    /// To be called after the descriptors are open again.
+    pub fn take_over(&mut self, SavedReports { descriptors, error }: SavedReports) {
+        for (handle, loss, late_error) in descriptors {
+            self.descriptors.entry(handle).and_modify(|it| (it.loss, it.late_error) = (loss, late_error));
+        }
+        error.into_iter().for_each(|errno| self.fail_mount(errno));
     }
 
     pub fn open(&mut self, handle: u64, file: Gfid) {

@@ -4,6 +4,7 @@ use crate::changes::Operation;
 use crate::fs::Fs;
 use crate::ledger::{Inheritance, Ledger};
 use crate::promise::Pending;
+use crate::state::{Handover, Obstacle};
 use crate::tables::{pins, release_queue};
 use brickfs_client::records::Reclaims;
 use brickfs_client::task::spawn;
@@ -32,7 +33,28 @@ impl Fs {
         self.with(|state| state.inherit(ledger, inheritance))
     }
 
-    /// Whether an earlier process has opened this file or directory.
+    /// Like `inherit`, if the last process has handed the mount over.
+    pub fn take_over(
+        self: &Arc<Self>,
+        ledger: Box<dyn Ledger>,
+        inheritance: Inheritance,
+        handover: Handover,
+    ) -> Reclaims {
+        self.with(|state| state.take_over(ledger, inheritance, handover))
+    }
+
+    /// Works towards a handover, without waiting. Returns what is still missing, apart from the running requests.
+    pub fn prepare_handover(self: &Arc<Self>) -> Option<Obstacle> {
+        self.with(|state| state.drain())
+    }
+
+    /// Gives the state to `pass_on` if the mount is drained. No request may be running. `pass_on` runs under the mount's lock,
+    /// and has to end the process if it succeeds, so that no tick starts an invalidation that nobody would finish.
+    pub fn hand_over<T>(self: &Arc<Self>, pass_on: impl FnOnce(Handover) -> T) -> Result<T, Obstacle> {
+        self.with(|state| state.drain().map_or_else(|| Ok(pass_on(state.hand_over())), Err))
+    }
+
+    /// Whether this file or directory was open in a crash.
     pub fn is_inherited(self: &Arc<Self>, handle: u64) -> bool {
         self.with(|state| state.is_inherited(handle))
     }

@@ -32,8 +32,8 @@ type Saved = (u64, i32, u32, u32);
 /// See the module.
 #[derive(Default)]
 pub struct Inherited {
-    records: Records,
-    /// The inodes and handles of the descriptors of earlier processes.
+    pub records: Records,
+    /// The inodes and handles of the descriptors that were open in a crash.
     open: BTreeSet<(u64, u64)>,
     /// Those of them that keep their inode retired.
     writers: BTreeSet<(u64, u64)>,
@@ -52,11 +52,16 @@ struct Descriptor {
 
 impl Descriptor {
     fn load_all(records: &Records) -> Vec<Descriptor> {
+        Descriptor::load(records, |_| true)
+    }
+
+    /// `has_crashed` tells the handles that were open in a crash from those that have only seen upgrades.
+    fn load(records: &Records, has_crashed: impl Fn(u64) -> bool) -> Vec<Descriptor> {
         let files = |table: Table| -> HashSet<Gfid> { records.keys(table).into_iter().map(|key| key.gfid).collect() };
         let (locked, lost, failed) =
             (files(Table::Locks), files(Table::LostLocks), records.keys(Table::FailedDescriptors));
         let descriptor = |(key, (ino, flags, uid, gid)): (Key, Saved)| {
-            let is_broken = flags & libc::O_ACCMODE != libc::O_RDONLY
+            let is_broken = flags & libc::O_ACCMODE != libc::O_RDONLY && has_crashed(key.number)
                 || lost.contains(&key.gfid)
                 || failed.contains(&Table::FailedDescriptors.key(key.gfid, key.number));
             let opener = Caller { uid, gid, pid: 0 };
@@ -120,7 +125,7 @@ impl State {
     pub(super) fn restore_descriptors(&mut self, records: &Records) -> Reclaims {
         self.inherited.records = records.clone();
         let mut reclaims = Reclaims::default();
-        for descriptor in Descriptor::load_all(records) {
+        for descriptor in Descriptor::load(records, |handle| self.is_inherited(handle)) {
             match self.tables.object(descriptor.ino) {
                 Some(object) => {
                     self.restore_descriptor(&descriptor, object);
@@ -155,8 +160,10 @@ impl State {
         self.files.restore(handle, file);
         self.holds.opened(object);
         self.changes.open(handle, object.gfid);
-        self.inherited.open.insert((ino, handle));
-        self.inherited.writers.extend(descriptor.changes_pages().then_some((ino, handle)));
+        if self.is_inherited(handle) {
+            self.inherited.open.insert((ino, handle));
+            self.inherited.writers.extend(descriptor.changes_pages().then_some((ino, handle)));
+        }
         if file.is_cached() {
             self.pages.opened(object.gfid, Heard::default());
         }

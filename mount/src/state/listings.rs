@@ -16,7 +16,7 @@ use std::time::Instant;
 
 /// An open directory.
 pub struct OpenDir {
-    ino: u64,
+    pub ino: u64,
     object: ObjectRef,
     stream: DirStream,
     /// The kernel has asked for attributes beyond the start of the directory.
@@ -50,7 +50,7 @@ pub struct Fill {
 }
 
 impl State {
-    fn new_dir(&self, ino: u64) -> Result<OpenDir, Errno> {
+    pub(super) fn new_dir(&self, ino: u64) -> Result<OpenDir, Errno> {
         let (object, stream) = (self.object(ino)?, DirStream::new(self.backend.set_count()));
         Ok(OpenDir { ino, object, stream, uses_attrs: false, waiting: Vec::new(), is_filling: false })
     }

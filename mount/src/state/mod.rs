@@ -2,6 +2,7 @@
 //! They record such work as effects, which `Fs` performs.
 
 mod entries;
+mod handover;
 mod inherited;
 mod listings;
 mod moved_dirs;
@@ -15,6 +16,7 @@ mod timeouts;
 mod writeback;
 mod writes;
 
+pub use handover::{Handover, Obstacle};
 pub use listings::Fill;
 pub use opens::{Reopen, plain_open};
 pub use pages::{Notice, Order};

@@ -27,6 +27,7 @@ use crate::tables::versions::{Hashes, is_same_version};
 use brickfs_common::attr::Attr;
 use brickfs_common::ids::Gfid;
 use brickfs_common::leases::LeaseEvent;
+use serde::{Deserialize, Serialize};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -114,7 +115,20 @@ pub struct Pages {
     filled: Option<BTreeMap<Gfid, Filled>>,
 }
 
+/// What an upgrade keeps. Without it the next lock would drop the pages of a file, beside its writers.
+#[derive(Serialize, Deserialize)]
+pub struct SavedPages {
+    cached: HashMap<Gfid, Cached>,
+    /// The inodes that have pages on a gateway.
+    filled: Vec<u64>,
+}
+
 impl Pages {
+    pub fn save(&self) -> SavedPages {
+        let filled = self.filled.iter().flatten().map(|(_, file)| file.ino).collect();
+        SavedPages { cached: self.cached.clone(), filled }
+    }
+
     pub fn new(is_gateway: bool) -> Pages {
         Pages { filled: is_gateway.then(BTreeMap::new), ..Pages::default() }
     }
@@ -164,6 +178,17 @@ impl State {
             *self.pages.due.entry(ino).or_default() += 1;
         }
         self.notices.push(notice);
+    }
+
+    /// Continues after an upgrade, once the descriptors are restored. A gateway's pages have lost their leases.
+    pub(super) fn take_over_pages(&mut self, SavedPages { cached, filled }: SavedPages) {
+        for (gfid, saved) in cached {
+            self.pages.cached.entry(gfid).and_modify(|file| {
+                let opens = std::mem::replace(file, saved).opens;
+                file.opens = opens;
+            });
+        }
+        filled.into_iter().for_each(|ino| self.notify(Lane::Pages(ino), ino, Order::Drop(ALL_PAGES), None));
     }
 
     /// Gives the kernel an order, and returns its end.

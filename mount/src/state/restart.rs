@@ -31,7 +31,7 @@ impl State {
         self.restore_descriptors(&records)
     }
 
-    /// Whether an earlier process has opened this file or directory.
+    /// Whether this file or directory was open in a crash.
     pub fn is_inherited(&self, handle: u64) -> bool {
         self.files.is_inherited(handle)
     }

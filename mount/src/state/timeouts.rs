@@ -126,7 +126,12 @@ impl State {
         }
     }
 
-    /// The same for one inode that is being opened, or that the kernel has forgotten.
+    /// Whether a notification has not returned, or an inode may still have a timeout.
+    pub(super) fn waits_for_kernel(&self) -> bool {
+        self.timeouts.notices > 0 || !self.timeouts.granted.is_empty() || !self.timeouts.missed.is_empty()
+    }
+
+    /// Revokes the timeout of one inode that is being opened, or that the kernel has forgotten.
     pub(super) fn revoke_timeout_of(&mut self, ino: u64) {
         let granted = self.timeouts.granted.remove_entry(&ino);
         if granted.is_some() || self.timeouts.missed.contains_key(&ino) {

@@ -11,6 +11,7 @@
 
 use super::versions::Version;
 use crate::cache::LeaseId;
+use serde::{Deserialize, Serialize};
 
 /// What the home of a file has said of it at an open or a lock.
 #[derive(Clone, Copy, Default)]
@@ -32,7 +33,7 @@ impl Heard {
 
 /// The size that the kernel has of a file, in bytes. It throws attributes away that are on their way beside a drop or a write, and
 /// does not say so: that a file has grown it surely knows from writes and truncations alone.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct KernelSize {
     /// What it was told last.
     pub told: u64,
@@ -71,6 +72,7 @@ pub enum Stale {
 }
 
 /// A file with descriptors that go through the kernel's pages.
+#[derive(Clone, Copy, Serialize, Deserialize)]
 pub struct Cached {
     /// How many.
     pub opens: u32,
@@ -79,6 +81,7 @@ pub struct Cached {
     /// `FopReply::others` from before its pages were dropped last; 0 if it is not known.
     others: u64,
     /// The lease of its first open, until the pages are dropped. An open under a lease does not learn `others`.
+    #[serde(skip)]
     lease: Option<LeaseId>,
     /// An open drops the pages alone.
     has_old_attributes: bool,

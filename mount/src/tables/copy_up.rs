@@ -13,16 +13,17 @@ use brickfs_common::attr::SetAttr;
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
 use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Privileges {
     perm: Option<u32>,
     capability: Option<Bytes>,
 }
 
 /// The open files from O_TMPFILE that have no name yet.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct CopyUps(HashMap<Gfid, Privileges>);
 
 impl CopyUps {

@@ -3,6 +3,7 @@
 use brickfs_client::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 
 /// The bits of a number above these count the processes that have served the mount, so that none reuses another's number.
@@ -49,7 +50,14 @@ impl OpenFile {
 pub struct Handles<T> {
     open: HashMap<u64, T>,
     next: u64,
-    /// Lower numbers are from earlier processes.
+    /// Lower numbers are from before the last crash.
+    first: u64,
+}
+
+/// How a table numbers its handles.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub struct Numbering {
+    next: u64,
     first: u64,
 }
 
@@ -66,7 +74,17 @@ impl<T> Handles<T> {
         self.next = self.first;
     }
 
-    /// Whether an earlier process has given out a number.
+    /// For `continue_numbering`.
+    pub fn numbering(&self) -> Numbering {
+        Numbering { next: self.next, first: self.first }
+    }
+
+    /// Replaces `start_generation` after an upgrade, which leaves all handles as they were.
+    pub fn continue_numbering(&mut self, Numbering { next, first }: Numbering) {
+        (self.next, self.first) = (next, first);
+    }
+
+    /// Whether a number was given out before a crash.
     pub fn is_inherited(&self, number: u64) -> bool {
         number < self.first
     }
@@ -106,6 +124,11 @@ impl<T> Handles<T> {
     /// All that are open, in no order.
     pub fn all(&self) -> impl Iterator<Item = &T> {
         self.open.values()
+    }
+
+    /// The same with their numbers.
+    pub fn numbered(&self) -> impl Iterator<Item = (u64, &T)> {
+        self.open.iter().map(|(number, thing)| (*number, thing))
     }
 
     /// How many are open.

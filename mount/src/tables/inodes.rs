@@ -10,6 +10,7 @@ use crate::ledger::{InodeRecord, Ledger, marks::RETIRED};
 use brickfs_common::attr::{Attr, Kind, Timestamp};
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeSet, HashMap};
 
 /// The number of the mount's root.
@@ -49,6 +50,17 @@ pub struct Inode {
     pub has_untracked_names: bool,
 }
 
+/// What an upgrade keeps of an inode beside its `InodeRecord`. The other fields start with values that are always safe.
+#[derive(Serialize, Deserialize)]
+pub struct SavedInode {
+    pub name: Option<DentryKey>,
+    told_ctime_ns: i64,
+    size: KernelSize,
+    is_size_in_doubt: bool,
+    has_locks: bool,
+    has_more_locks: bool,
+}
+
 /// What no inode has as directory of its name.
 const NO_DIRECTORY: u64 = 0;
 
@@ -75,6 +87,22 @@ impl Inode {
 
     fn record(&self, ino: u64) -> InodeRecord {
         InodeRecord { ino, object: self.object, lookups: self.lookups, marks: self.marks }
+    }
+
+    fn saved(&self) -> SavedInode {
+        let Inode { told_ctime_ns, size, has_locks, has_more_locks, .. } = *self;
+        let (name, is_size_in_doubt) = (self.name(), self.settled.is_in_doubt());
+        SavedInode { name, told_ctime_ns, size, is_size_in_doubt, has_locks, has_more_locks }
+    }
+
+    /// Continues with what the process before an upgrade knew.
+    pub fn restore(&mut self, saved: &SavedInode) {
+        self.set_name(saved.name);
+        (self.told_ctime_ns, self.size) = (saved.told_ctime_ns, saved.size);
+        (self.has_locks, self.has_more_locks) = (saved.has_locks, saved.has_more_locks);
+        if saved.is_size_in_doubt {
+            self.settled.note_timeout();
+        }
     }
 
     /// Whether lookups of an object lead to it.
@@ -161,6 +189,11 @@ impl InodeTable {
         }
         self.inodes.iter().for_each(|(ino, inode)| ledger.put(inode.record(*ino)));
         self.ledger = Some(ledger);
+    }
+
+    /// All inodes, for an upgrade.
+    pub fn saved(&self) -> impl Iterator<Item = (u64, SavedInode)> {
+        self.inodes.iter().map(|(ino, inode)| (*ino, inode.saved()))
     }
 
     /// See `Ledger::set_backlog`.

@@ -28,6 +28,7 @@ pub mod permit;
 pub mod pins;
 pub mod private;
 pub mod release_queue;
+pub mod saved;
 mod settled;
 mod shown_times;
 mod told;

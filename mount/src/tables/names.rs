@@ -1,14 +1,15 @@
 //! Which object the kernel was told a name leads to: one name of each object that it knows, the newest. A
 //! change by name thus finds the object whose attributes it changes.
 
+use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
-use std::hash::{BuildHasher as _, RandomState};
+use std::hash::{BuildHasher as _, DefaultHasher, Hash as _, Hasher as _, RandomState};
 
 /// Below this many entries the table keeps its room.
 const SHRINK_MIN: usize = 4096;
 
-/// A name in a directory, by a hash that is this process's own: nobody can build two names of one key.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+/// A name in a directory, by a hash with the mount's secret salt: nobody can build two names of one key.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct DentryKey {
     /// The directory.
     pub parent: u64,
@@ -17,16 +18,24 @@ pub struct DentryKey {
 }
 
 /// See the file's head.
-#[derive(Default)]
 pub struct Dentries {
     inos: HashMap<DentryKey, u64>,
-    hasher: RandomState,
+    /// An upgrade keeps it. If the new program has another hash function, the old names are merely unknown, as after a crash.
+    pub salt: [u64; 2],
+}
+
+impl Default for Dentries {
+    fn default() -> Dentries {
+        Dentries { inos: HashMap::new(), salt: [0, 1].map(|word| RandomState::new().hash_one(word)) }
+    }
 }
 
 impl Dentries {
     /// The key of a name.
     pub fn key(&self, parent: u64, name: &[u8]) -> DentryKey {
-        DentryKey { parent, hash: self.hasher.hash_one(name) }
+        let mut hasher = DefaultHasher::new();
+        (self.salt, name).hash(&mut hasher);
+        DentryKey { parent, hash: hasher.finish() }
     }
 
     /// The object that the name leads to.

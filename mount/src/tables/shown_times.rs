@@ -3,8 +3,10 @@
 //! directory really changes or the kernel forgets it.
 
 use brickfs_common::attr::{Attr, Timestamp};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+#[derive(Clone, Serialize, Deserialize)]
 struct Shown {
     mtime: Timestamp,
     ctime: Timestamp,
@@ -13,7 +15,7 @@ struct Shown {
 }
 
 /// By inode.
-#[derive(Default)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct ShownTimes(BTreeMap<u64, Shown>);
 
 impl ShownTimes {

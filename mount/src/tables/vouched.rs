@@ -67,6 +67,16 @@ impl Vouched {
         self.0.retain(|other, word| *other != set || word.has_granted);
     }
 
+    /// When each set last vouched.
+    pub fn times(&self) -> impl Iterator<Item = (SetId, Instant)> {
+        self.0.iter().map(|(set, word)| (*set, word.at))
+    }
+
+    /// Takes such a time from the process that had the locks before.
+    pub fn backdate(&mut self, set: SetId, at: Instant) {
+        self.0.entry(set).and_modify(|word| word.at = word.at.min(at));
+    }
+
     /// What has become due; one question at a time.
     pub fn take_due(&mut self, now: Instant, lease: Duration) -> Vec<(SetId, Due)> {
         let mut due = Vec::new();

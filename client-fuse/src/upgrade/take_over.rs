@@ -1,0 +1,106 @@
+//! The successor's part of an upgrade. It runs in the new program, and in the old one if the new one has failed.
+
+use super::{Outcome, Saved};
+use crate::adapter::Controls;
+use crate::cli::MountPlan;
+use crate::daemon::{self, Restored, Serving};
+use crate::feed::Feed;
+use crate::kernel_mount::MountPoint;
+use crate::linux::Linux;
+use crate::relay::Isolation;
+use crate::serving::Parts;
+use crate::worker::{Handover, Upgrade, Worker};
+use crate::{messages, restart};
+use anyhow::{Context as _, bail, ensure};
+use brickfs_client::volume::{ConnectError, Volume};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// For how long a new program tries to reach a server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// For how long fuser may take to pass the waits for locks to the adapter.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Continues a mount that was handed over.
+pub fn take_over(
+    plan: &MountPlan,
+    point: MountPoint,
+    (worker, handover): (&Arc<Worker>, &Handover),
+    Upgrade { device, state, command, failure }: Upgrade,
+) -> anyhow::Result<Serving> {
+    let Saved { version, mount, requests } = read_state(&state).context("cannot read the mount's state")?;
+    let Restored { ledger, inheritance, root, counted } = daemon::restore(point, worker, handover)?;
+    let volume = Volume::restore(&inheritance.records, None)?;
+    let (parts, filesystem) = Parts::assemble(plan, &volume, Linux::new(), root);
+    let (fs, controls) = (parts.fs.clone(), parts.controls.clone());
+    volume.resume(&fs.take_over(Box::new(ledger), inheritance, mount))?;
+    counted.get_or_init(|| Arc::downgrade(&fs));
+
+    let (session, feed) = Feed::open(filesystem, &handover.init)?;
+    ensure!(
+        feed.agrees_with(&handover.init_reply),
+        "it needs other features of the kernel; mount the volume again instead"
+    );
+    let isolation = Isolation::if_needed(&worker.device, &session);
+    let session = parts.read_requests(session, &device)?;
+    replay(&feed, &controls, controls.restore(requests))?;
+    if failure.is_none() {
+        wait_for_server(&volume)?;
+    }
+    worker.report_ready()?;
+
+    feed.connect(&device)?;
+    restart::apply_releases(&worker.device, &fs, &volume);
+    parts.start_threads(&session, isolation, Some((worker, device)))?;
+    controls.lock_waits.release();
+    volume.drive();
+    let outcome = match failure {
+        Some(reason) => Outcome::failed(reason),
+        None => {
+            tracing::info!("upgraded from version {version} to {}", super::PROGRAM_VERSION);
+            Outcome::Upgraded { from: version }
+        }
+    };
+    // The command may have been interrupted.
+    messages::send(&command, &outcome, &[]).ok();
+    Ok((session, volume, fs))
+}
+
+/// Another successor may have read it before, so the file's offset is of no use.
+fn read_state(file: &File) -> anyhow::Result<Saved> {
+    let mut bytes = vec![0; usize::try_from(file.metadata()?.len())?];
+    file.read_exact_at(&mut bytes, 0)?;
+    let (saved, rest) = postcard::take_from_bytes(&bytes)?;
+    ensure!(rest.is_empty(), "it is longer than expected");
+    Ok(saved)
+}
+
+/// Passes the waits for locks through fuser, which delivers interrupts only for requests that it has seen. They stay held.
+fn replay(feed: &Feed, controls: &Controls, requests: Vec<Vec<u8>>) -> anyhow::Result<()> {
+    let started = Instant::now();
+    controls.lock_waits.hold();
+    requests.iter().try_for_each(|request| feed.send(request))?;
+    while controls.lock_waits.held().len() < requests.len() {
+        ensure!(started.elapsed() < REPLAY_TIMEOUT, "cannot continue the waits for locks");
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// Only a server can show that a new program is able to serve. The old one needs no proof, and waits as in any outage.
+fn wait_for_server(volume: &Volume) -> anyhow::Result<()> {
+    let started = Instant::now();
+    loop {
+        match volume.resumption() {
+            Some(Ok(())) => return Ok(()),
+            Some(Err(error @ ConnectError::Refused(_))) => bail!("the servers refuse it: {error}"),
+            _ if started.elapsed() >= CONNECT_TIMEOUT => {
+                bail!("no server answers it; try again when the volume is healthy")
+            }
+            _ => std::thread::sleep(POLL_INTERVAL),
+        }
+    }
+}

@@ -1,0 +1,50 @@
+//! What an upgrade keeps of the tables, beside the ledger.
+
+use super::Tables;
+use super::inodes::SavedInode;
+use super::shown_times::ShownTimes;
+use brickfs_common::attr::Attr;
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// See the module.
+#[derive(Serialize, Deserialize)]
+pub struct SavedTables {
+    salt: [u64; 2],
+    /// Each inode, and whether its name still leads to it.
+    inodes: Vec<(u64, SavedInode, bool)>,
+    shown_times: ShownTimes,
+    nameless: HashMap<u64, Attr>,
+    dir_names: HashMap<u64, Arc<[u8]>>,
+}
+
+impl Tables {
+    pub fn save(&self) -> SavedTables {
+        let Tables { shown_times, inodes, dentries, nameless, dir_names, .. } = self;
+        let with_name = |(ino, inode): (u64, SavedInode)| {
+            let is_named = inode.name.and_then(|name| dentries.get(name)) == Some(ino);
+            (ino, inode, is_named)
+        };
+        SavedTables {
+            salt: dentries.salt,
+            inodes: inodes.saved().map(with_name).collect(),
+            shown_times: shown_times.clone(),
+            nameless: nameless.clone(),
+            dir_names: dir_names.clone(),
+        }
+    }
+
+    /// To be called after the inodes are read from the ledger.
+    pub fn restore(&mut self, SavedTables { salt, inodes, shown_times, nameless, dir_names }: SavedTables) {
+        (self.dentries.salt, self.shown_times, self.nameless, self.dir_names) =
+            (salt, shown_times, nameless, dir_names);
+        for (ino, saved, is_named) in inodes {
+            let Some(inode) = self.inodes.get_mut(ino) else { continue };
+            inode.restore(&saved);
+            if let Some(name) = saved.name.filter(|_| is_named) {
+                self.dentries.put(name, ino);
+            }
+        }
+    }
+}
