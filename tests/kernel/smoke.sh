@@ -1,4 +1,4 @@
-# A guest script for run.sh: a playground on XFS, a local and a remote mount, a restart of a mount, and a snapshot.
+# A guest script for run.sh: a playground on XFS, a local and a remote mount, a restart, an upgrade and a snapshot.
 # shellcheck shell=bash
 set -Eeuo pipefail
 : "${BRICKFS_GUEST:?this script formats a disk, so run it only through tests/kernel/run.sh}"
@@ -102,6 +102,28 @@ eventually grep -q 'starting another' /tmp/remote.log
 cmp /tmp/data /mnt/remote/data
 echo restarted >/mnt/remote/later
 grep -q restarted /mnt/local/later
+
+step "upgrade a mount under an append, a follower and a blocked lock"
+exec {locked}</mnt/local/value {appended}>>/mnt/remote/numbers
+flock "$locked"
+flock /mnt/remote/value true {locked}<&- &
+waiter=$!
+flock --wait 3 -E 7 /mnt/remote/value true {locked}<&- &
+impatient=$!
+tail -f /mnt/remote/numbers >/dev/null {locked}<&- &
+follower=$!
+for number in $(seq 200); do echo "$number" >&"$appended"; done {locked}<&- &
+appender=$!
+for _ in 1 2 3; do
+  brickfs --upgrade /mnt/remote
+done
+wait "$appender"
+wait "$impatient" || test $? = 7
+kill -0 "$waiter"
+kill "$follower"
+exec {locked}<&- {appended}>&-
+wait "$waiter"
+seq 200 | cmp - /mnt/local/numbers
 
 step "read a snapshot after an overwrite"
 ctl snapshot create demo first

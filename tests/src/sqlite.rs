@@ -23,9 +23,14 @@ pub struct Sqlite {
 impl Sqlite {
     /// Opens a database; what it complains of goes to `log`.
     pub fn open(database: &Path, log: &Path) -> anyhow::Result<Sqlite> {
-        let stderr = File::create(log).at(log)?;
         let mut command = Command::new("sqlite3");
         command.args(["-batch", "-bail"]).arg(database).current_dir("/");
+        Sqlite::start(command, log)
+    }
+
+    /// The same with a command that becomes `sqlite3 -batch -bail DATABASE`.
+    pub fn start(mut command: Command, log: &Path) -> anyhow::Result<Sqlite> {
+        let stderr = File::create(log).at(log)?;
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr).spawn()?;
         let statements = child.stdin.take().context("sqlite3 has no input")?;
         let rows = BufReader::new(child.stdout.take().context("sqlite3 has no output")?);

@@ -11,6 +11,7 @@ macro_rules! ask {
 mod appends;
 mod caching;
 mod contents;
+mod handovers;
 mod leases;
 mod listing;
 mod locks;

@@ -7,7 +7,7 @@ use brickfs_common::fop::RenameFlags;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Default)]
-struct Saved(Arc<Mutex<(BTreeMap<u64, InodeRecord>, bool)>>, Arc<HeapStore>);
+pub(super) struct Saved(Arc<Mutex<(BTreeMap<u64, InodeRecord>, bool)>>, Arc<HeapStore>);
 
 impl Ledger for Saved {
     fn put(&mut self, record: InodeRecord) {
@@ -24,17 +24,18 @@ impl Ledger for Saved {
 }
 
 impl Saved {
-    fn attach(&self, rig: Rig, generation: u64) -> Rig {
+    pub(super) fn inheritance(&self, generation: u64) -> Inheritance {
         let (inodes, had_backlog) = lock(&self.0).clone();
         let inodes = inodes.into_values().collect();
-        rig.fs.inherit(
-            Box::new(self.clone()),
-            Inheritance { generation, inodes, had_backlog, records: Records::new(self.1.clone()) },
-        );
+        Inheritance { generation, inodes, had_backlog, records: Records::new(self.1.clone()) }
+    }
+
+    pub(super) fn attach(&self, rig: Rig, generation: u64) -> Rig {
+        rig.fs.inherit(Box::new(self.clone()), self.inheritance(generation));
         rig
     }
 
-    fn start(&self, generation: u64) -> Rig {
+    pub(super) fn start(&self, generation: u64) -> Rig {
         self.attach(Rig::with_strict(true), generation)
     }
 }

@@ -9,6 +9,7 @@ mod hosts;
 mod images;
 mod layers;
 mod lifecycle;
+mod mount_upgrades;
 mod outages;
 mod quotas;
 mod reference_walk;

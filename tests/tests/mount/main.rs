@@ -36,4 +36,5 @@ mod signals;
 mod snapshot_directory;
 mod snapshot_pool;
 mod taking_turns;
+mod upgrades;
 mod writeback;

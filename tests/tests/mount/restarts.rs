@@ -51,7 +51,8 @@ fn threads_of(process: &Process) -> Vec<(u32, String)> {
     threads.filter_map(describe).collect()
 }
 
-fn one_brick(dir: &Path, options: &str) -> anyhow::Result<(Cluster, Mount)> {
+/// A volume of one brick, and a mount of it with these options.
+pub fn one_brick(dir: &Path, options: &str) -> anyhow::Result<(Cluster, Mount)> {
     let mut cluster = Cluster::empty(dir)?;
     cluster.add_started_volume(VOLUME, &[dir.join("brick")])?;
     let mount = Mount::start(&cluster.socket(), &format!("localhost:/{VOLUME}"), &dir.join("mnt"), &["-o", options])?;
