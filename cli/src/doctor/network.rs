@@ -17,7 +17,7 @@ const SKEW_PROBLEM_MS: i64 = 60_000;
 pub const CLOCK_FIX: &str = "synchronise all nodes and clients with NTP, for example with 'timedatectl set-ntp true'";
 
 /// What to do about different releases.
-pub const UPGRADE: &str = "upgrade the older machines; see 'Upgrade' in docs/operations.md";
+pub const UPGRADE: &str = "upgrade the older machines; see docs/upgrade.md";
 
 /// A node and the addresses at which it should answer.
 pub struct Target {

@@ -12,6 +12,8 @@
 pub mod command;
 mod hand_over;
 mod take_over;
+#[cfg(test)]
+mod tests;
 
 pub use hand_over::Listener;
 pub use take_over::take_over;

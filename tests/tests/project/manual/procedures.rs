@@ -26,7 +26,13 @@ const PARTS: usize = 3;
 /// The sections of each list run on one cluster, in this order. Each leaves in place the nodes and bricks that
 /// the later ones name.
 const SHARED_CLUSTERS: [&[&str]; 5] = [
-    &["Restart a node", "Stop and start the whole cluster", "Upgrade the nodes", "Restore the configuration"],
+    &[
+        "Restart a node",
+        "Stop and start the whole cluster",
+        "Upgrade the nodes",
+        "Upgrade the clients",
+        "Restore the configuration",
+    ],
     &["Replace a failed disk", "Replace a node"],
     &[
         "Verify and heal the replicas",
