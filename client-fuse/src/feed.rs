@@ -11,8 +11,17 @@ use std::os::fd::{AsFd, AsRawFd as _, OwnedFd, RawFd};
 
 const FUSE_FORGET: u32 = 2;
 const FORGET_BYTES: usize = 48;
-/// Where an INIT reply has `flags`, `max_write` and `flags2`.
-const AGREED_FIELDS: [usize; 3] = [28, 36, 48];
+/// Where an INIT reply has `flags`, `max_write` and `flags2`, and the bits that may differ. Those say whether the mount offers
+/// file handles, which it can begin to do after its servers are upgraded. The kernel then just does not use them.
+const AGREED_FIELDS: [(usize, u32); 3] = [(28, 1 << 4), (36, 0), (48, 1 << 6)];
+
+/// Whether a session with this INIT reply works with what the first one has told the kernel.
+pub fn is_compatible(reply: &[u8], first: &[u8]) -> bool {
+    let field = |reply: &[u8], at: usize| reply.get(at..)?.first_chunk().copied().map(u32::from_ne_bytes);
+    AGREED_FIELDS
+        .into_iter()
+        .all(|(at, free)| field(reply, at).map(|it| it | free) == field(first, at).map(|it| it | free))
+}
 
 /// See the module.
 pub struct Feed {
@@ -36,11 +45,6 @@ impl Feed {
         Ok((session, feed))
     }
 
-    /// Whether the session works with what the kernel was told by the first one.
-    pub fn agrees_with(&self, first_reply: &[u8]) -> bool {
-        AGREED_FIELDS.into_iter().all(|at| self.init_reply.get(at..at + 4) == first_reply.get(at..at + 4))
-    }
-
     /// Sends a request, which must not be answered before `connect`.
     pub fn send(&self, request: &[u8]) -> io::Result<()> {
         Ok(rustix::io::retry_on_intr(|| rustix::io::write(&self.socket, request)).map(drop)?)
@@ -58,5 +62,25 @@ impl Feed {
         request.resize(FORGET_BYTES, 0);
         (0..FUSE_THREADS).for_each(|_| _ = self.send(&request));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fuser::InitFlags;
+
+    fn reply(flags: InitFlags) -> Vec<u8> {
+        let mut reply = vec![0; 80];
+        reply[28..32].copy_from_slice(&(flags.bits() as u32).to_ne_bytes());
+        reply[48..52].copy_from_slice(&((flags.bits() >> 32) as u32).to_ne_bytes());
+        reply
+    }
+
+    #[test]
+    fn only_the_offer_of_file_handles_may_change() {
+        let first = reply(InitFlags::FUSE_NO_EXPORT_SUPPORT);
+        assert!(is_compatible(&reply(InitFlags::FUSE_EXPORT_SUPPORT), &first));
+        assert!(!is_compatible(&reply(InitFlags::FUSE_NO_EXPORT_SUPPORT | InitFlags::FUSE_ALLOW_IDMAP), &first));
     }
 }

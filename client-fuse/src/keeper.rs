@@ -95,6 +95,8 @@ pub fn fork_workers(point: &MountPoint, command: &mut MountCommand) -> anyhow::R
             tracing::warn!("the serving process {} has died ({status}); starting another", worker.as_raw_nonzero());
             quick_deaths = if started.elapsed() < PAUSE { quick_deaths + 1 } else { 0 };
             if quick_deaths >= QUICK_DEATHS_MAX {
+                // If no program can use the state of an upgrade, a restart has to do without it.
+                keeper.next.upgrade = None;
                 keeper.pause();
             }
         }
@@ -192,7 +194,8 @@ impl Keeper {
             // A large process also takes long to exit, but its threads are running.
             let before = std::mem::replace(&mut blocked, blocked_threads(worker));
             sampled = Instant::now();
-            if blocked.iter().any(|thread| before.contains(thread)) {
+            // No notification runs during an upgrade, and `free` would fail the waits for locks that a successor continues.
+            if self.next.upgrade.is_none() && blocked.iter().any(|thread| before.contains(thread)) {
                 if let Err(error) = self.free(worker) {
                     tracing::error!("the dead serving process cannot exit, so the mount ends: {error:#}");
                     self.abort();

@@ -13,7 +13,7 @@ use brickfs_common::activity::operations;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Fop, FopReply, ObjectRef};
-use brickfs_common::ids::{ClientId, NodeId, SetId};
+use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::leases::BACKUP_PATIENCE;
 use brickfs_common::leases::{FileVersion, Lease, LeaseEvent};
 use brickfs_common::replicate::position::Position;
@@ -99,6 +99,24 @@ impl Volume {
     #[doc(hidden)]
     pub fn resumption(&self) -> Option<Result<(), ConnectError>> {
         self.links.resumption()
+    }
+
+    /// The same for each node that leads a set.
+    #[doc(hidden)]
+    pub fn resumption_of_primaries(&self) -> Vec<Option<Result<(), ConnectError>>> {
+        self.links.resumption_of_primaries()
+    }
+
+    /// The sizes to which failed writes on a striped volume are rolled back. `None` while a write or a rollback is under way.
+    #[doc(hidden)]
+    pub fn known_sizes(&self) -> Option<Vec<(Gfid, u64)>> {
+        self.striper.as_ref().map_or(Some(Vec::new()), |striper| striper.known_sizes())
+    }
+
+    /// Takes them over from an earlier process.
+    #[doc(hidden)]
+    pub fn note_sizes(&self, sizes: &[(Gfid, u64)]) {
+        self.striper.iter().for_each(|striper| striper.note_sizes(sizes));
     }
 
     fn over(links: Arc<Router>) -> Volume {

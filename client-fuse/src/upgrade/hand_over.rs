@@ -6,6 +6,7 @@ use crate::messages;
 use crate::worker::Worker;
 use anyhow::{Context as _, bail, ensure};
 use brickfs_client::volume::Volume;
+use brickfs_common::ids::Gfid;
 use brickfs_mount::{Fs, Handover, Obstacle};
 use rustix::fs::MemfdFlags;
 use std::convert::Infallible;
@@ -73,20 +74,22 @@ impl Listener {
         tracing::info!("handing the mount over to version {version}");
         self.controls.lock_waits.hold();
         self.controls.gate.close();
-        let failed = self.drain(|mount| self.pass_on(mount, &program, command));
+        let failed = self.drain(|mount| Some(self.pass_on((mount, self.volume.known_sizes()?), &program, command)));
         self.controls.gate.open();
         self.controls.lock_waits.release();
         self.volume.drive();
         failed
     }
 
-    fn drain(&self, pass_on: impl Fn(Handover) -> anyhow::Result<Infallible>) -> anyhow::Result<Infallible> {
+    /// `pass_on` returns `None` if the client is not drained yet.
+    fn drain(&self, pass_on: impl Fn(Handover) -> Option<anyhow::Result<Infallible>>) -> anyhow::Result<Infallible> {
         let (started, mut kernel_was_idle) = (Instant::now(), Instant::now());
         loop {
             let obstacle = self.fs.prepare_handover();
             self.volume.drive();
             if self.controls.is_drained()
-                && let Ok(failed) = self.fs.hand_over(&pass_on)
+                && self.volume.known_sizes().is_some()
+                && let Ok(Some(failed)) = self.fs.hand_over(&pass_on)
             {
                 return failed;
             }
@@ -108,8 +111,13 @@ impl Listener {
         }
     }
 
-    fn pass_on(&self, mount: Handover, program: &OwnedFd, command: &UnixStream) -> anyhow::Result<Infallible> {
-        let saved = Saved { version: PROGRAM_VERSION.to_owned(), mount, requests: self.controls.save() };
+    fn pass_on(
+        &self,
+        (mount, sizes): (Handover, Vec<(Gfid, u64)>),
+        program: &OwnedFd,
+        command: &UnixStream,
+    ) -> anyhow::Result<Infallible> {
+        let saved = Saved { version: PROGRAM_VERSION.to_owned(), mount, requests: self.controls.save(), sizes };
         let mut state = File::from(rustix::fs::memfd_create("brickfs-handover", MemfdFlags::CLOEXEC)?);
         state.write_all(&postcard::to_stdvec(&saved)?).context("cannot save the mount's state")?;
         self.worker.ask_for_successor([program.as_fd(), self.device.as_fd(), state.as_fd(), command.as_fd()])

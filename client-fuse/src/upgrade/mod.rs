@@ -19,6 +19,7 @@ pub use hand_over::Listener;
 pub use take_over::take_over;
 
 use crate::adapter::Requests;
+use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
@@ -61,4 +62,6 @@ struct Saved {
     version: String,
     mount: brickfs_mount::Handover,
     requests: Requests,
+    /// See `Volume::known_sizes`.
+    sizes: Vec<(Gfid, u64)>,
 }

@@ -45,8 +45,8 @@ fn the_state_of_version_1_is_read_whole() {
     fs.use_32_bit_inodes();
     let reclaims = fs.take_over(Box::new(ledger), Inheritance { records: records.clone(), ..inheritance }, saved.mount);
     let count = |table| fs.counts().into_iter().find(|(name, _)| *name == table).unwrap().1;
-    assert_eq!(["inodes", "files", "dirs", "lock_owners", "unsynced"].map(count), [8, 3, 2, 1, 1]);
-    assert_eq!((volume.map().name.as_str(), reclaims.opens.len()), ("demo", 3));
+    assert_eq!(["inodes", "files", "dirs", "lock_owners", "unsynced"].map(count), [9, 4, 2, 1, 1]);
+    assert_eq!((volume.map().name.as_str(), reclaims.opens.len()), ("demo", 4));
 
     // The client erases a lock's record only if it has understood it. Its server does not exist.
     volume.resume(&reclaims).unwrap();

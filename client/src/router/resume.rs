@@ -124,6 +124,13 @@ impl Router {
         restored.into_iter().try_for_each(|link| self.run(link))
     }
 
+    /// See `Volume::resumption_of_primaries`.
+    pub fn resumption_of_primaries(&self) -> Vec<Option<Result<(), ConnectError>>> {
+        let leads = self.client.view.leads();
+        let primaries = self.all().enumerate().filter(|(place, _)| leads.iter().any(|lead| lead.place == *place));
+        primaries.map(|(_, link)| link.shared.resumption()).collect()
+    }
+
     /// See `Volume::resumption`.
     pub fn resumption(&self) -> Option<Result<(), ConnectError>> {
         let rank = |outcome: &Option<Result<(), ConnectError>>| match outcome {

@@ -109,6 +109,11 @@ impl Growth {
         self.with(gfid, |tail| tail.size = if tail.is_idle() { size } else { tail.size });
     }
 
+    /// The known sizes. `None` while a write or a rollback is under way.
+    pub fn sizes(&self) -> Option<Vec<(Gfid, u64)>> {
+        self.lock().iter().map(|(gfid, tail)| tail.is_idle().then_some((*gfid, tail.size))).collect()
+    }
+
     /// All writes that were queued before a failure have been submitted by now.
     pub fn stop_refusing(&self, gfid: &Gfid) {
         if let Some(tail) = self.lock().get_mut(gfid).filter(|tail| tail.is_idle()) {
@@ -223,7 +228,9 @@ mod tests {
         growth.note_size(FILE, 30);
         let failure = growth.end(FILE, third, Ok(())).1.unwrap();
         assert_eq!((failure.size, failure.writes.len()), (10, 2));
+        assert_eq!(growth.sizes(), None, "a mount must not be handed over during a rollback");
         growth.end_rollback(FILE, failure.errno, Some(20));
+        assert_eq!(growth.sizes(), Some(vec![(FILE, 10)]));
         assert_eq!(begin(&growth, 30), Err(Errno::ENOSPC));
         assert!(begin(&growth, 10).is_ok() && begin(&growth, 20).is_ok());
     }

@@ -93,6 +93,16 @@ impl Striper {
         self.files().locked.entry(gfid).or_default();
     }
 
+    /// See `Volume::known_sizes`.
+    pub fn known_sizes(&self) -> Option<Vec<(Gfid, u64)>> {
+        self.growth.sizes()
+    }
+
+    /// See `Volume::note_sizes`.
+    pub fn note_sizes(&self, sizes: &[(Gfid, u64)]) {
+        sizes.iter().for_each(|(gfid, size)| self.growth.note_size(*gfid, *size));
+    }
+
     /// Writes to the parts of these files that are under way must not be sent again.
     pub fn lose_locks(&self, objects: &[ObjectRef]) {
         let mut files = self.files();

@@ -57,20 +57,20 @@ impl State {
         // No `..`: a new field needs a decision.
         #[rustfmt::skip]
         let State {
-            changes, tables, files, copy_ups, vouched, dirs, inherited, pages,
+            changes, tables, files, copy_ups, vouched, dirs, inherited, pages, host,
             // The successor rebuilds these from the records.
             holds: _, lock_owners: _, appends: _,
             // These are empty, or its handshake ends them.
             releases: _, pins: _, writeback: _, moved_dirs: _, timeouts: _, accesses: _, effects: _, notices: _,
             // Caches, and the outside world.
-            planner: _, contents: _, opens_for_reading: _, backend: _, host: _,
+            planner: _, contents: _, opens_for_reading: _, backend: _,
         } = self;
         let origin = inherited.records.origin();
         Handover {
             files: files.numbering(),
             dirs: dirs.numbering(),
             open_dirs: dirs.numbered().map(|(handle, dir)| (handle, dir.ino)).collect(),
-            tables: tables.save(),
+            tables: tables.save(host.now()),
             changes: changes.save(),
             pages: pages.save(),
             copy_ups: copy_ups.clone(),
@@ -89,7 +89,7 @@ impl State {
         self.dirs.continue_numbering(dirs);
         let written = |inode: InodeRecord| InodeRecord { marks: inode.marks & !marks::QUEUED, ..inode };
         self.tables.inodes().inherit(ledger, inodes.into_iter().map(written));
-        self.tables.restore(tables);
+        self.tables.restore(tables, self.host.now());
         self.changes.restore(&records);
         let reclaims = self.restore_descriptors(&records);
         self.changes.take_over(changes);

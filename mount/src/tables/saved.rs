@@ -1,12 +1,13 @@
 //! What an upgrade keeps of the tables, beside the ledger.
 
-use super::Tables;
 use super::inodes::SavedInode;
 use super::shown_times::ShownTimes;
+use super::{Tables, ToldFile};
 use brickfs_common::attr::Attr;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Instant;
 
 /// See the module.
 #[derive(Serialize, Deserialize)]
@@ -17,11 +18,19 @@ pub struct SavedTables {
     shown_times: ShownTimes,
     nameless: HashMap<u64, Attr>,
     dir_names: HashMap<u64, Arc<[u8]>>,
+    /// What the kernel of a loose mount may still have cached.
+    told: Vec<ToldFile>,
 }
 
 impl Tables {
-    pub fn save(&self) -> SavedTables {
-        let Tables { shown_times, inodes, dentries, nameless, dir_names, .. } = self;
+    pub fn save(&self, now: Instant) -> SavedTables {
+        // No `..`: a new field needs a decision.
+        #[rustfmt::skip]
+        let Tables {
+            shown_times, inodes, dentries, nameless, dir_names, told, ttl,
+            // Caches, the count of changes that orders running requests, and an option.
+            cache: _, habits: _, made: _, clock: _, forgotten_at: _, merge_window: _,
+        } = self;
         let with_name = |(ino, inode): (u64, SavedInode)| {
             let is_named = inode.name.and_then(|name| dentries.get(name)) == Some(ino);
             (ino, inode, is_named)
@@ -32,11 +41,14 @@ impl Tables {
             shown_times: shown_times.clone(),
             nameless: nameless.clone(),
             dir_names: dir_names.clone(),
+            told: told.recent(now, *ttl).cloned().collect(),
         }
     }
 
     /// To be called after the inodes are read from the ledger.
-    pub fn restore(&mut self, SavedTables { salt, inodes, shown_times, nameless, dir_names }: SavedTables) {
+    pub fn restore(&mut self, saved: SavedTables, now: Instant) {
+        let SavedTables { salt, inodes, shown_times, nameless, dir_names, told } = saved;
+        told.into_iter().for_each(|file| self.told.note(file, now, self.ttl));
         (self.dentries.salt, self.shown_times, self.nameless, self.dir_names) =
             (salt, shown_times, nameless, dir_names);
         for (ino, saved, is_named) in inodes {

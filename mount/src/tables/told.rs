@@ -1,5 +1,6 @@
 //! Files of which the kernel was told something that may still hold, newest last, so that it can be taken back.
 
+use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ const TOLD_MAX: usize = 1 << 18;
 const SHRINK_MIN: usize = 4096;
 
 /// A file of which the kernel was told, by a name in the directory or by its number alone.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ToldFile {
     /// The directory.
     pub parent: u64,
@@ -42,11 +43,15 @@ impl ToldFiles {
         self.0.shrink_to_fit();
     }
 
-    /// The files of a directory of which the kernel was told within `ttl`, each once.
-    pub fn of_directory(&self, parent: u64, now: Instant, ttl: Duration) -> Vec<ToldFile> {
+    /// The files of which the kernel was told within `ttl`.
+    pub fn recent(&self, now: Instant, ttl: Duration) -> impl Iterator<Item = &ToldFile> {
         let newest_first = self.0.iter().rev();
-        let recent = newest_first.take_while(|(_, at)| now.saturating_duration_since(*at) <= ttl);
-        let mut files: Vec<_> = recent.map(|(file, _)| file).filter(|file| file.parent == parent).cloned().collect();
+        newest_first.take_while(move |(_, at)| now.saturating_duration_since(*at) <= ttl).map(|(file, _)| file)
+    }
+
+    /// Those of one directory, each once.
+    pub fn of_directory(&self, parent: u64, now: Instant, ttl: Duration) -> Vec<ToldFile> {
+        let mut files: Vec<_> = self.recent(now, ttl).filter(|file| file.parent == parent).cloned().collect();
         files.sort_unstable();
         files.dedup();
         files

@@ -133,8 +133,9 @@ fn a_loose_mount_still_caches_nothing_beside_a_locked_file() {
     let saved = Saved::default();
     let old = saved.attach(Rig::new(), 0);
     let database = old.open_file(7);
+    old.file(9);
     let rig = take_over(&saved, &hand_over(&old), Rig::new());
-    lock_at_version(&rig, database, 3);
+    assert!(lock_at_version(&rig, database, 3).contains(&Notification::Expire(ROOT, b"file9".to_vec())));
     let journal = rig.look_up(ROOT, "journal");
     rig.answer(with(attr(8, Kind::File, 0)));
     assert_eq!(journal.take().unwrap().ttl, Duration::ZERO);

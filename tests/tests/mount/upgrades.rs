@@ -233,6 +233,29 @@ fn the_old_program_goes_on_if_the_new_one_dies_hangs_or_reaches_no_server() {
 }
 
 #[test]
+fn the_mount_restarts_if_neither_program_can_read_the_state() {
+    case(MOUNT, |case| {
+        let (cluster, mount) = one_brick(&case.in_memory()?, "rw")?;
+        fs::write(mount.path().join("file"), "kept")?;
+        let held = || fs::read_dir(format!("/proc/{}/fd", mount.main_process().ok()?.pid())).ok();
+        let is_state =
+            |path: &PathBuf| fs::read_link(path).is_ok_and(|it| it.to_string_lossy().contains("brickfs-handover"));
+        cluster.brickd()?.signal(Signal::STOP)?;
+        let failed = std::thread::scope(|scope| {
+            let command = scope.spawn(|| must_fail(mount.path(), "see the mount's log"));
+            let find = || held().and_then(|all| all.flatten().map(|it| it.path()).find(is_state)).context("none");
+            File::create(eventually_ok("the main process holds the state", SOON, find)?)?;
+            eventually("the mount gives the state up", SOON, || find().is_err())?;
+            cluster.brickd()?.signal(Signal::CONT).and(command.join().expect("the command's thread panicked"))
+        });
+        cluster.brickd()?.signal(Signal::CONT).and(failed)?;
+        eventually("the mount restarts", SOON, || mount.log().contains("restarted"))?;
+        ensure!(fs::read(mount.path().join("file"))? == b"kept");
+        Ok(())
+    });
+}
+
+#[test]
 fn an_upgrade_that_cannot_drain_changes_nothing() {
     case(&[MOUNT, &[Need::Program("flock")]].concat(), |case| {
         let (cluster, mount) = one_brick(&case.in_memory()?, "rw")?;

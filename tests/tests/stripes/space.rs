@@ -11,7 +11,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, VOLUME, brick_on};
-use brickfs_tests::run::shell;
+use brickfs_tests::run::{program, shell};
 use brickfs_tests::wire::{Session, block_on, hello};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
@@ -102,6 +102,23 @@ fn a_failed_write_keeps_the_earlier_size_and_the_data_of_another_mount() {
         ahead.write_all_at(b"ahead", 6 * B).and_then(|()| close(ahead))?;
         must_be_full(copy(failing, &data, 2 * BLOCK, 3 * BLOCK))?;
         ensure!(fs::read(other.path().join(&shared))?.get(6 * BLOCK..) == Some(&b"ahead"[..]));
+        mount.unmount().and(other.unmount())
+    });
+}
+
+#[test]
+fn a_failed_overwrite_after_an_upgrade_of_the_mount_keeps_the_size() {
+    case(MOUNT, |case| {
+        let volume = unequal_bricks(case)?;
+        let (mount, other) = (volume.mount_as("m", &[], "rw")?, volume.mount("other")?);
+        let data = pattern(1, 5 * BLOCK);
+        let name = volume.create_on(mount.path(), 0, &data[..2 * BLOCK])?;
+        let file = File::options().write(true).open(mount.path().join(&name))?;
+        file.set_len(5 * B)?;
+        fill_last_set(&volume, other.path())?;
+        shell("$1 --upgrade $2", &[&program("brickfs")?, &mount.path()])?.ok()?;
+        must_be_full(copy(file, &data, 2 * BLOCK, 3 * BLOCK))?;
+        ensure!(fs::metadata(other.path().join(&name))?.len() == 5 * B);
         mount.unmount().and(other.unmount())
     });
 }
