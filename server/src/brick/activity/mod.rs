@@ -192,6 +192,11 @@ impl Activity {
         }
     }
 
+    /// Whether any mount has a session now.
+    pub fn has_sessions(&self) -> bool {
+        self.lock().mounts.values().any(|mount| mount.is_connected)
+    }
+
     /// Forgets the mounts that have neither a connection nor a lease.
     pub fn forget_ended(&self, has_lease: impl Fn(&ClientId) -> bool) {
         self.lock().mounts.retain(|id, mount| mount.is_connected || has_lease(id));

@@ -11,6 +11,7 @@ use anyhow::{Context as _, bail};
 use brickfs_common::activity::{ActivityReport, LeaseCounts, View};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClientId, Gfid, VolumeId};
+use brickfs_common::snapshot::browsing::FEATURE_BROWSING;
 use brickfs_common::writeback::Failures;
 use brickfs_volume::Volume;
 use brickfs_volume::sessions::contacts::Contacts;
@@ -47,10 +48,15 @@ impl Host {
         (sessions.into_iter().max().unwrap_or(0), leases.into_iter().sum())
     }
 
-    /// Whether a client with a lease lacks all of these feature bits.
-    pub fn has_client_without(&self, id: VolumeId, features: u64) -> bool {
-        let has_one = move |volume: &Volume| {
-            volume.lock().clients.by_id.values().any(|client| client.session > 0 && client.features & features == 0)
+    /// Whether a snapshot has a client with a lease, apart from those that only browse it.
+    pub fn is_mounted(&self, id: VolumeId) -> bool {
+        let has_one = |volume: &Volume| {
+            volume
+                .lock()
+                .clients
+                .by_id
+                .values()
+                .any(|client| client.session > 0 && client.features & FEATURE_BROWSING == 0)
         };
         self.served(id).is_some_and(|served| served.ask_all(has_one).contains(&Some(true)))
     }

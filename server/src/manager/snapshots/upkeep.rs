@@ -8,8 +8,7 @@ use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::ids::VolumeId;
-use brickfs_common::snapshot::browsing::{self, FEATURE_BROWSING};
-use brickfs_common::snapshot::schedule;
+use brickfs_common::snapshot::{browsing, schedule};
 use brickfs_lifecycle::snapshots::{collect_garbage, find_last_remains, find_missing};
 use brickfs_store::images::{path_of, stubs};
 use futures::executor::block_on;
@@ -22,8 +21,10 @@ use tokio::task::JoinHandle;
 const TICK: Duration = Duration::from_secs(5);
 /// A snapshot is closed when it has had no mount for this long.
 const IDLE_FOR: Duration = Duration::from_secs(60);
-/// The same for one that was only browsed. A single command can open all snapshots that way.
-const BROWSED_IDLE_FOR: Duration = Duration::from_secs(4);
+/// The same for one that was only browsed.
+const BROWSED_IDLE_FOR: Duration = Duration::from_secs(10);
+/// The same while more than so many are open. Any user can open them all, and each costs every brick some 15 descriptors.
+const CROWDED: (usize, Duration) = (16, Duration::from_secs(1));
 /// How often an image that cannot be deleted is logged.
 const WARN_EVERY: Duration = Duration::from_secs(3_600);
 
@@ -186,11 +187,15 @@ impl Worker {
         let maps = volume.snapshots.all.iter().filter_map(|it| Some((it.number, it.map(&volume.map)?)));
         let here = maps.filter(|(_, map)| map.sets[usize::from(map.root_home.0)].member_on(self.node.id).is_some());
         let (earlier, mounted) = (std::mem::take(&mut self.used), browsing::mounted(volume));
+        let open_count = volume.snapshots.all.iter().filter(|it| it.servers.is_some()).count();
+        let browsed_limit = if open_count > mounted.len() + CROWDED.0 { CROWDED.1 } else { BROWSED_IDLE_FOR };
+        let host = self.bricks.host();
         for (number, id) in here.map(|(number, map)| (number, map.id)) {
-            // Browsing must not keep a snapshot mounted. It opens the snapshot again after the close.
-            let (ignored, limit) =
-                if mounted.contains(&number) { (FEATURE_BROWSING, IDLE_FOR) } else { (0, BROWSED_IDLE_FOR) };
-            let is_idle = !self.bricks.host().has_client_without(id, ignored);
+            // Browsing must not keep a snapshot mounted. A client that still browses opens it again after the close.
+            let (is_idle, limit) = match mounted.contains(&number) {
+                true => (!host.is_mounted(id), IDLE_FOR),
+                false => (host.activity(id).is_some_and(|it| !it.has_sessions()), browsed_limit),
+            };
             match earlier.get(&id).filter(|_| is_idle) {
                 Some(used) if used.elapsed() > limit => self.send(volume, SnapshotAction::Close { id }),
                 used => drop(self.used.insert(id, used.copied().unwrap_or_else(Instant::now))),
