@@ -38,7 +38,8 @@ pub const DIRECTORY: &[u8] = b".snapshots";
 /// The inode number of the mount's root.
 pub const ROOT_INO: u64 = 1;
 /// How long the kernel keeps names and attributes inside a snapshot. It always asks for the two names that lead there.
-const CACHE_TIMEOUT: Duration = Duration::from_secs(60);
+/// This has to outlast a command that visits all snapshots, or its second pass opens them all again.
+const CACHE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// The kernel's flag for the open that `execve` makes.
 const FMODE_EXEC: i32 = 0x20;
 
