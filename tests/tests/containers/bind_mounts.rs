@@ -5,6 +5,7 @@ use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::Need;
+use brickfs_tests::nodes::VOLUME;
 use brickfs_tests::run::project_dir;
 use rustix::process::Signal;
 use std::fs;
@@ -105,5 +106,30 @@ fn an_idmapped_mount_stores_the_container_s_own_ids() {
         alpha.inside("web", "rm -r /var; mkdir /var; chmod 600 /etc/hosts")?.ok()?;
         alpha.sh("cd /; for step in 'stop web --timeout 0' 'clone web copy' 'start copy'; do brickctl container $step; done")?.ok()?;
         must_print(alpha.inside("copy", "ls /var; stat -c %a /etc/hosts")?, &["600"])
+    });
+}
+
+#[test]
+fn a_user_in_a_container_restores_a_deleted_tree_from_the_snapshot_directory() {
+    case(&[LXC, &[Need::Linux(6, 12)]].concat(), |case| {
+        let world = World::start(case, 1, "idmap")?;
+        let alpha = &world.alpha;
+        world.nodes.brickctl(1, &["volume", "set", VOLUME, "snapshot-directory", "on"])?.ok()?;
+        let files = "cd $VOLUME; mkdir -p home/tree/dir; echo mine >home/tree/dir/file; chown -R 65534:65534 home
+            chmod 700 home; echo secret >private; chown 33 private; chmod 600 private";
+        alpha.sh(files)?.ok()?;
+        world.nodes.brickctl(1, &["snapshot", "create", VOLUME, "monday", "--copy"])?.ok()?;
+        eventually_ok("alpha has heard of the snapshot", WITHIN, || alpha.sh("ls $VOLUME/.snapshots/monday")?.ok())?;
+        define(alpha, "plain", "volume.conf", false)?;
+        define(alpha, "mapped", "idmapped.conf", true)?;
+        alpha.sh("sed -i 's|/www||; s| srv | data |' $BRICKFS_LXCPATH/mapped/config")?.ok()?;
+        for name in ["plain", "mapped"] {
+            start(alpha, name)?;
+            let as_nobody = |line: &str| alpha.inside(name, &format!("su -s /bin/sh nobody -c 'cd /data && {line}'"));
+            let restore = "rm -r home/tree && cp -a .snapshots/monday/home/tree home/ && cat home/tree/dir/file";
+            must_print(as_nobody(restore)?, &["mine"])?;
+            must_contain(&as_nobody("cat .snapshots/monday/private")?.stderr, "Permission denied")?;
+        }
+        Ok(())
     });
 }
