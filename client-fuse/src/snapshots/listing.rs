@@ -7,6 +7,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, Fop, ObjectRef};
 use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::layout::slots::COOKIE_ORDINAL_BITS;
+use brickfs_common::snapshot::queries::HAS_OMISSIONS;
 use futures::future::join_all;
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ type Page = (SetId, Vec<DirEntry>, bool);
 /// An entry with its offset and its home.
 pub type Placed = (u64, SetId, DirEntry);
 
-/// The next entries after an offset. Only the end of the directory has none.
+/// The next entries after an offset. Only the end of the directory has none. That is an error if damaged names were left
+/// out, so that a restore does not pass for complete.
 pub async fn read(
     pool: &Arc<Pool>,
     caller: Caller,
@@ -30,12 +32,16 @@ pub async fn read(
     let limit = (ENTRIES / sets.len().max(1)).max(SET_ENTRIES_MIN) as u32;
     let after = (offset >> COOKIE_ORDINAL_BITS << COOKIE_ORDINAL_BITS).saturating_sub(1);
     let read_page = |set: SetId| async move {
-        match pool.call((snapshot, Some(set)), caller, Fop::ReadDir { directory, after, limit, plus }).await?.result? {
-            Answer::Entries { entries, end } => Ok((set, entries, end)),
+        let reply = pool.call((snapshot, Some(set)), caller, Fop::ReadDir { directory, after, limit, plus }).await?;
+        match reply.result? {
+            Answer::Entries { entries, end } => Ok(((set, entries, end), reply.others == HAS_OMISSIONS)),
             _ => Err(Errno::EIO),
         }
     };
-    merge(join_all(sets.into_iter().map(read_page)).await.into_iter().collect::<Result<_, _>>()?, offset)
+    let pages = join_all(sets.into_iter().map(read_page)).await.into_iter();
+    let (pages, omissions): (Vec<Page>, Vec<bool>) = pages.collect::<Result<_, _>>()?;
+    let entries = merge(pages, offset)?;
+    if entries.is_empty() && omissions.contains(&true) { Err(Errno::EIO) } else { Ok(entries) }
 }
 
 /// Merges pages up to the first point at which a set may have more. A page ends between two cookies.

@@ -114,9 +114,12 @@ impl Snapshots {
             (_, Place::In(snapshot, directory)) => (snapshot, directory),
         };
         let lookup = Fop::Lookup { parent: directory, name: Name::new(name.to_vec())? };
-        let attr = self.pool.call((snapshot, None), caller, lookup).await?.attr;
-        let attr = attr.filter(|attr| !is_partial(attr)).ok_or(Errno::EIO)?;
+        let mut attr = self.pool.call((snapshot, None), caller, lookup).await?.attr.ok_or(Errno::EIO)?;
         let object = ObjectRef { gfid: attr.gfid, home: attr.home };
+        if is_partial(&attr) {
+            // A lookup gives up on the parts of a striped file early, and also when its client is closed.
+            attr = self.pool.call((snapshot, None), caller, Fop::GetAttr { object }).await?.attr.ok_or(Errno::EIO)?;
+        }
         // `ls -l .snapshots/*/file` asks for extended attributes only after the shell has looked up all the files. That
         // would open each snapshot a second time.
         let has_no_xattrs = !self.is_checked

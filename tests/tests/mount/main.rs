@@ -34,6 +34,7 @@ mod server_startup;
 mod shared_trees;
 mod signals;
 mod snapshot_directory;
+mod snapshot_faults;
 mod snapshot_pool;
 mod taking_turns;
 mod upgrades;
