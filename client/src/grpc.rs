@@ -129,14 +129,17 @@ async fn open_beside(handshake: &Handshake) -> Result<Opened, ConnectError> {
         true => ConnectError::Removed,
         false => ConnectError::NoNode { node, reason },
     };
-    let addresses = handshake.0.view.addresses(node);
+    let tls = tls_beside(handshake, node).map_err(no_node)?;
+    open_over_tls(handshake, handshake.0.view.addresses(node), tls, &no_node).await
+}
+
+fn tls_beside(handshake: &Handshake, node: NodeId) -> Result<ClientTls, String> {
     let credentials = match handshake.0.view.credentials() {
         Some(credentials) => credentials,
         None => {
-            let path = handshake.0.view.identity_path();
-            let path = path.ok_or_else(|| no_node("this machine has no certificate for it".into()))?;
-            let identity = Identity::load_file(&path).map_err(|error| no_node(format!("{error:#}")))?;
-            let identity = identity.ok_or_else(|| no_node(format!("{} does not exist", path.display())))?;
+            let path = handshake.0.view.identity_path().ok_or("this machine has no certificate for it")?;
+            let identity = Identity::load_file(&path).map_err(|error| format!("{error:#}"))?;
+            let identity = identity.ok_or_else(|| format!("{} does not exist", path.display()))?;
             let credentials = Credentials::new(identity, Revocations::default());
             // The other nodes may have dropped the old CA while this machine's node was down.
             let next = Identity::load_file(&brickfs_transport::security::trust::next_identity_path(&path));
@@ -144,8 +147,31 @@ async fn open_beside(handshake: &Handshake) -> Result<Opened, ConnectError> {
             credentials
         }
     };
-    let tls = ClientTls::member(&credentials, Some(node)).map_err(|error| no_node(error.to_string()))?;
-    open_over_tls(handshake, addresses, tls, &no_node).await
+    ClientTls::member(&credentials, Some(node)).map_err(|error| error.to_string())
+}
+
+/// Opens and closes a second connection to a session's node, without a handshake, which would end the session.
+pub async fn try_connection(handshake: &Handshake, timeout: Duration) -> Result<(), String> {
+    let (node, view) = (handshake.node(), &handshake.0.view);
+    let (addresses, tls) = match &handshake.0.options.target {
+        Target::Sockets(paths) => {
+            let mut reasons = Vec::new();
+            for path in paths {
+                let Err(error) = tokio::net::UnixStream::connect(path).await else { return Ok(()) };
+                reasons.push(format!("{}: {error}", path.display()));
+            }
+            return Err(reasons.join("; "));
+        }
+        Target::Beside => (view.addresses(node.unwrap_or_default()), tls_beside(handshake, node.unwrap_or_default())?),
+        Target::Away(away) => {
+            let tls = ClientTls::member(away.credentials(), node).map_err(|error| error.to_string())?;
+            (addresses_of(away.addresses(), node, view.nodes()), tls)
+        }
+    };
+    match tokio::time::timeout(timeout, connect_to_any(&addresses, &tls, None)).await {
+        Ok(connected) => connected.map(drop).map_err(|error| format!("{}: {error}", addresses.join(", "))),
+        Err(_) => Err(format!("{}: the connection timed out", addresses.join(", "))),
+    }
 }
 
 /// The given addresses, and once the node is known those that it has told of itself, without what is other nodes'.

@@ -101,10 +101,16 @@ impl Volume {
         self.links.resumption()
     }
 
-    /// The same for each node that leads a set.
+    /// The same for each of these sessions whose node leads a set.
     #[doc(hidden)]
-    pub fn resumption_of_primaries(&self) -> Vec<Option<Result<(), ConnectError>>> {
-        self.links.resumption_of_primaries()
+    pub fn resumption_of_primaries(&self, sessions: &[usize]) -> Vec<Option<Result<(), ConnectError>>> {
+        self.links.resumption_of_primaries(sessions)
+    }
+
+    /// Checks that a successor could connect wherever this client is connected. Returns the numbers of those sessions. It blocks.
+    #[doc(hidden)]
+    pub fn try_connections(&self, timeout: Duration) -> Result<Vec<usize>, String> {
+        self.links.try_connections(timeout)
     }
 
     /// The sizes to which failed writes on a striped volume are rolled back. `None` while a write or a rollback is under way.

@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_client::mount_table::{self, FS_TYPE};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
@@ -37,10 +37,15 @@ fn upgrade(mountpoint: &Path) -> anyhow::Result<(String, Duration)> {
     let stored_on = program.metadata()?.dev();
     let stored_on = format!("{}:{}", rustix::fs::major(stored_on), rustix::fs::minor(stored_on));
     ensure!(stored_on != device_number, "this program is stored on that mount; copy it to a local disk");
-    let socket = UnixStream::connect(socket_path(&device_number)).map_err(|_| {
+    let path = socket_path(&device_number);
+    // Without the directory there is no socket either.
+    let lock = File::create(path.with_extension("lock"));
+    let is_running = lock.as_ref().is_ok_and(|lock| matches!(lock.try_lock(), Err(TryLockError::WouldBlock)));
+    ensure!(!is_running, "another upgrade of it is running; wait for its result");
+    let socket = UnixStream::connect(path).map_err(|_| {
         anyhow!(
-            "it takes no upgrades: a release before 0.5.0 or a user other than root has mounted it, or its process is not \
-             serving; unmount it and mount it again"
+            "it takes no upgrades; try again if it is just restarting, but mount it anew if a release before 0.5.0 or a user \
+             other than root has mounted it"
         )
     })?;
     socket.set_read_timeout(Some(ANSWER_TIMEOUT))?;
@@ -48,7 +53,7 @@ fn upgrade(mountpoint: &Path) -> anyhow::Result<(String, Duration)> {
     let (stop, probed) = probe(root);
     let outcome = messages::send(&socket, &offer, &[program.as_fd()]).and_then(|()| messages::receive(&socket));
     let unknown =
-        "the mount has not said how it ended; another upgrade may have run; see the mount's log, and try again";
+        "the mount has not reported a result; see the mount's log, and try again";
     let from = match outcome.context(unknown)?.0 {
         Outcome::Upgraded { from } => from,
         Outcome::Failed { version, reason } => bail!("{reason}; version {version} goes on serving"),

@@ -1,12 +1,11 @@
 //! The old worker's part of an upgrade: it waits for the command, drains the mount, and leaves its state with the keeper.
 
-use super::{Offer, Outcome, PROGRAM_VERSION, SOCKET_DIRECTORY, STATE_VERSION, Saved, socket_path};
+use super::{CONNECT_TIMEOUT, Offer, Outcome, PROGRAM_VERSION, SOCKET_DIRECTORY, STATE_VERSION, Saved, socket_path};
 use crate::adapter::Controls;
 use crate::messages;
 use crate::worker::Worker;
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_client::volume::Volume;
-use brickfs_common::ids::Gfid;
 use brickfs_mount::{Fs, Handover, Obstacle};
 use rustix::fs::MemfdFlags;
 use std::convert::Infallible;
@@ -71,10 +70,17 @@ impl Listener {
             "version {version} cannot read this mount's state; mount it again instead"
         );
         self.worker.check_state()?;
+        // The connections end with this process, so not even the old program could continue without new ones.
+        let connected = self.volume.try_connections(CONNECT_TIMEOUT);
+        let connected = connected.map_err(|reason| anyhow!("a server takes no new connections ({reason})"))?;
         tracing::info!("handing the mount over to version {version}");
         self.controls.lock_waits.hold();
         self.controls.gate.close();
-        let failed = self.drain(|mount| Some(self.pass_on((mount, self.volume.known_sizes()?), &program, command)));
+        let failed = self.drain(|mount| {
+            let (version, sizes) = (PROGRAM_VERSION.to_owned(), self.volume.known_sizes()?);
+            let saved = Saved { version, mount, requests: self.controls.save(), sizes, connected: connected.clone() };
+            Some(self.pass_on(&saved, &program, command))
+        });
         self.controls.gate.open();
         self.controls.lock_waits.release();
         self.volume.drive();
@@ -111,15 +117,9 @@ impl Listener {
         }
     }
 
-    fn pass_on(
-        &self,
-        (mount, sizes): (Handover, Vec<(Gfid, u64)>),
-        program: &OwnedFd,
-        command: &UnixStream,
-    ) -> anyhow::Result<Infallible> {
-        let saved = Saved { version: PROGRAM_VERSION.to_owned(), mount, requests: self.controls.save(), sizes };
+    fn pass_on(&self, saved: &Saved, program: &OwnedFd, command: &UnixStream) -> anyhow::Result<Infallible> {
         let mut state = File::from(rustix::fs::memfd_create("brickfs-handover", MemfdFlags::CLOEXEC)?);
-        state.write_all(&postcard::to_stdvec(&saved)?).context("cannot save the mount's state")?;
+        state.write_all(&postcard::to_stdvec(saved)?).context("cannot save the mount's state")?;
         self.worker.ask_for_successor([program.as_fd(), self.device.as_fd(), state.as_fd(), command.as_fd()])
     }
 }

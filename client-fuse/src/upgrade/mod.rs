@@ -22,9 +22,12 @@ use crate::adapter::Requests;
 use brickfs_common::ids::Gfid;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The version of all that a successor reads: `Saved`, the ledger, the records, and what they assume of the kernel's `INIT`.
 const STATE_VERSION: u32 = 1;
+/// For how long an upgrade tries to reach a server.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const PROGRAM_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Only root may enter it. It is not below `/run/brickfs`, which systemd removes when `brickd` stops.
 const SOCKET_DIRECTORY: &str = "/run/brickfs-mounts";
@@ -64,4 +67,6 @@ struct Saved {
     requests: Requests,
     /// See `Volume::known_sizes`.
     sizes: Vec<(Gfid, u64)>,
+    /// The sessions that were connected.
+    connected: Vec<usize>,
 }

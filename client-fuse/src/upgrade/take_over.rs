@@ -1,6 +1,6 @@
 //! The successor's part of an upgrade. It runs in the new program, and in the old one if the new one has failed.
 
-use super::{Outcome, Saved};
+use super::{CONNECT_TIMEOUT, Outcome, Saved};
 use crate::adapter::Controls;
 use crate::cli::MountPlan;
 use crate::daemon::{self, Restored, Serving};
@@ -11,17 +11,13 @@ use crate::relay::Isolation;
 use crate::serving::Parts;
 use crate::worker::{Handover, Upgrade, Worker};
 use crate::{messages, restart};
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use brickfs_client::volume::{ConnectError, Volume};
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// For how long a new program tries to reach a server.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// For how long it waits for the other primaries. One that is down must not prevent an upgrade.
-const PRIMARIES_TIMEOUT: Duration = Duration::from_millis(500);
 /// For how long fuser may take to pass the waits for locks to the adapter.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -33,7 +29,7 @@ pub fn take_over(
     (worker, handover): (&Arc<Worker>, &Handover),
     Upgrade { device, state, command, failure }: Upgrade,
 ) -> anyhow::Result<Serving> {
-    let Saved { version, mount, requests, sizes } = read_state(&state).context("cannot read the mount's state")?;
+    let Saved { version, mount, requests, sizes, connected } = read_state(&state).context("cannot read the mount's state")?;
     let Restored { ledger, inheritance, root, counted } = daemon::restore(point, worker, handover)?;
     let volume = Volume::restore(&inheritance.records, None)?;
     volume.note_sizes(&sizes);
@@ -51,7 +47,7 @@ pub fn take_over(
     let session = parts.read_requests(session, &device)?;
     replay(&feed, &controls, controls.restore(requests))?;
     if failure.is_none() {
-        wait_for_server(&volume)?;
+        wait_for_servers(&volume, &connected)?;
     }
     worker.report_ready()?;
 
@@ -93,10 +89,11 @@ fn replay(feed: &Feed, controls: &Controls, requests: Vec<Vec<u8>>) -> anyhow::R
     Ok(())
 }
 
-/// Only a server can show that a new program is able to serve. The old one needs no proof, and waits as in any outage.
-fn wait_for_server(volume: &Volume) -> anyhow::Result<()> {
+/// Only the servers can show that a new program is able to serve. The old one needs no proof, and waits as in any outage.
+fn wait_for_servers(volume: &Volume, connected: &[usize]) -> anyhow::Result<()> {
     let started = Instant::now();
-    while !is_accepted(volume.resumption(), volume.resumption_of_primaries(), started.elapsed())? {
+    while let Err(reason) = check_accepted(volume.resumption(), volume.resumption_of_primaries(connected)) {
+        ensure!(started.elapsed() < CONNECT_TIMEOUT, "{reason}");
         std::thread::sleep(POLL_INTERVAL);
     }
     Ok(())
@@ -105,16 +102,13 @@ fn wait_for_server(volume: &Volume) -> anyhow::Result<()> {
 /// The outcome of the attempts to reach a node, or `None` during the first.
 type Attempt = Option<Result<(), ConnectError>>;
 
-/// Decides from the best outcome of all nodes, and from those of the primaries. False means that it is too early to tell.
-fn is_accepted(best: Attempt, primaries: Vec<Attempt>, waited: Duration) -> anyhow::Result<bool> {
-    if let Some(Some(Err(error))) =
-        primaries.iter().chain([&best]).find(|it| matches!(it, Some(Err(ConnectError::Refused(_)))))
-    {
-        bail!("a server refuses it: {error}");
-    }
-    let has_server = matches!(best, Some(Ok(())));
-    ensure!(has_server || waited < CONNECT_TIMEOUT, "no server answers it; try again when the volume is healthy");
-    Ok(has_server && (primaries.iter().all(Option::is_some) || waited >= PRIMARIES_TIMEOUT))
+/// Some node has to accept the program, and so has each primary that the old one has reached.
+fn check_accepted(best: Attempt, primaries: Vec<Attempt>) -> Result<(), String> {
+    primaries.into_iter().chain([best]).try_for_each(|attempt| match attempt {
+        Some(Ok(())) => Ok(()),
+        Some(Err(error @ ConnectError::Refused(_))) => Err(format!("a server refuses it: {error}")),
+        _ => Err("a server does not answer it; try again when the volume is healthy".to_owned()),
+    })
 }
 
 #[cfg(test)]
@@ -122,10 +116,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_primary_that_refuses_fails_an_upgrade_and_one_that_is_down_does_not() {
-        let decide = |other: Attempt, waited| is_accepted(Some(Ok(())), vec![Some(Ok(())), other], waited).ok();
-        assert_eq!(decide(Some(Err(ConnectError::Refused("too new".into()))), Duration::ZERO), None);
-        assert_eq!(decide(Some(Err(ConnectError::NoAddress("down".into()))), Duration::ZERO), Some(true));
-        assert_eq!([Duration::ZERO, PRIMARIES_TIMEOUT].map(|waited| decide(None, waited)), [Some(false), Some(true)]);
+    fn one_node_that_accepts_does_not_make_up_for_another_primary() {
+        let check = |other: Attempt| check_accepted(Some(Ok(())), vec![Some(Ok(())), other]);
+        assert!(check(Some(Err(ConnectError::Refused("too new".into())))).unwrap_err().contains("too new"));
+        assert!(check(Some(Err(ConnectError::NoAddress("down".into())))).is_err() && check(None).is_err());
+        assert_eq!(check(Some(Ok(()))), Ok(()));
     }
 }

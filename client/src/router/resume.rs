@@ -8,7 +8,8 @@ use crate::away::Away;
 use crate::calls::locks::HeldLocks;
 use crate::calls::numbers::Numbers;
 use crate::clock;
-use crate::connection::Embedding;
+use crate::connection::{Embedding, Handshake};
+use crate::grpc;
 use crate::mistakes::Mistake;
 use crate::options::{ConnectOptions, Target};
 use crate::records::{Reclaims, Records, Table};
@@ -124,11 +125,24 @@ impl Router {
         restored.into_iter().try_for_each(|link| self.run(link))
     }
 
+    /// See `Volume::try_connections`.
+    pub fn try_connections(&self, timeout: Duration) -> Result<Vec<usize>, String> {
+        let open = self.all().enumerate().filter(|(_, link)| link.shared.is_open());
+        let attempts = open.map(async |(place, link)| {
+            grpc::try_connection(&Handshake(link.shared.clone()), timeout).await.map(|()| place)
+        });
+        let runtime = super::new_runtime().map_err(|error| error.to_string())?;
+        let result = runtime.block_on(futures::future::try_join_all(attempts));
+        // A name lookup may still be running.
+        super::release(Some(runtime));
+        result
+    }
+
     /// See `Volume::resumption_of_primaries`.
-    pub fn resumption_of_primaries(&self) -> Vec<Option<Result<(), ConnectError>>> {
+    pub fn resumption_of_primaries(&self, places: &[usize]) -> Vec<Option<Result<(), ConnectError>>> {
         let leads = self.client.view.leads();
-        let primaries = self.all().enumerate().filter(|(place, _)| leads.iter().any(|lead| lead.place == *place));
-        primaries.map(|(_, link)| link.shared.resumption()).collect()
+        let is_meant = |place: &usize| places.contains(place) && leads.iter().any(|lead| lead.place == *place);
+        self.all().enumerate().filter(|(place, _)| is_meant(place)).map(|(_, link)| link.shared.resumption()).collect()
     }
 
     /// See `Volume::resumption`.

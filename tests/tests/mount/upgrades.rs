@@ -201,6 +201,9 @@ fn fail_trial(cluster: &Cluster, mount: &Mount, fault: Option<Signal>, words: &s
         let new =
             eventually_ok("the new program starts", SOON, || mount.process().ok().filter(is_new).context("none"))?;
         fault.into_iter().try_for_each(|signal| new.signal(signal))?;
+        if fault == Some(Signal::STOP) {
+            must_fail(mount.path(), "another upgrade of it is running")?;
+        }
         command.join().expect("the command's thread panicked")
     });
     cluster.brickd()?.signal(Signal::CONT)?;
@@ -216,7 +219,7 @@ fn the_old_program_goes_on_if_the_new_one_dies_hangs_or_reaches_no_server() {
         flock(&file)?;
         let mut waiter = wait_for_flock(&path)?;
         let faults =
-            [(Some(Signal::KILL), "has ended"), (Some(Signal::STOP), "was not ready"), (None, "no server answers")];
+            [(Some(Signal::KILL), "has ended"), (Some(Signal::STOP), "was not ready"), (None, "a server does not answer")];
         for (round, (fault, words)) in (0..).zip(faults) {
             file.write_all_at(b"x", round).and_then(|()| file.sync_all())?;
             fail_trial(&cluster, &mount, fault, words)?;
@@ -274,6 +277,25 @@ fn an_upgrade_that_cannot_drain_changes_nothing() {
         drop(file);
         ensure!(exit_code(waiter)? == Some(0));
         Ok(())
+    });
+}
+
+#[test]
+fn a_mount_keeps_its_connections_if_it_could_not_open_new_ones() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 2, 2)?;
+        let mount = Mount::start(&site.nodes.socket(1), &format!("localhost:/{}", site::VOLUME), &site.dir.join("mnt"), &[])?;
+        let worker = mount.process()?.pid();
+        // Without the first, the mount could not reconnect to its own node, and without the second not to the other.
+        for needed in [site.nodes.socket(1), site.nodes.state_dir(1).join("tls/node.pem")] {
+            (0..16).try_for_each(|name| fs::write(mount.path().join(name.to_string()), "before"))?;
+            fs::rename(&needed, needed.with_extension("away"))?;
+            must_fail(mount.path(), "takes no new connections")?;
+            (0..16).try_for_each(|name| fs::write(mount.path().join(name.to_string()), "after"))?;
+            fs::rename(needed.with_extension("away"), &needed)?;
+        }
+        ensure!(mount.process()?.pid() == worker);
+        upgrade(&mount)
     });
 }
 
