@@ -35,7 +35,7 @@ use brickfs_set::replication::payload::encode_payload;
 use brickfs_set::replication::torn::Torn;
 use brickfs_set::replication::trail::Trail;
 use brickfs_set::replication::{Found, MemberMessage, Replica, SetAsk, Surroundings};
-use brickfs_set::replication::{outage_file, past};
+use brickfs_set::replication::{outage_file, past, patches};
 use brickfs_set::transactions::{power_loss, scan_record};
 use brickfs_store::format::DOT_DIR;
 use brickfs_store::log::EffectLog;
@@ -406,6 +406,7 @@ fn open_member(
     if torn.is_torn() {
         journal.begin_mending();
     }
+    patches::note_start(&engine, &journal);
     let (me, now_ms) = (member.brick, ways.machine.uptime_ms());
     let lease_ms = lease_ms(&map.options);
     let granted = Granted::open(&dot_dir, lease_ms)?;

@@ -156,8 +156,8 @@ impl Primary {
             self.catch_up_anew(base, now_ms);
         }
         for effect in adopted.into_values() {
+            base.out.push(Action::Adopt { effect: effect.clone(), follows: base.journal.index.fed_to() });
             base.journal.note(effect.position, &effect.keys, Did::Applied);
-            base.out.push(Action::Adopt { effect: effect.clone() });
             self.window.insert(effect, now_ms, BTreeSet::new());
         }
         if has_adopted {

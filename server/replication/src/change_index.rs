@@ -237,6 +237,14 @@ impl ChangeIndex {
         self.rows.range(bound(0)..bound(u64::MAX)).map(|(_, position)| *position).max()
     }
 
+    /// The last change of the block that holds an offset, if the index still has its row.
+    pub fn last_change_at(&self, gfid: Gfid, offset: u64) -> Option<Position> {
+        let (block, bound) = (offset / BLOCK_BYTES, |end| Noted::Range { gfid, end, count: 0 });
+        let covers = |noted: &Noted| matches!(noted, Noted::Range { end, count, .. } if end - count <= block);
+        let rows = self.rows.range(bound(block + 1)..bound(u64::MAX));
+        rows.filter(|(noted, _)| covers(noted)).map(|(_, position)| *position).max()
+    }
+
     /// One in `stride` of the keys that changed after `mark`.
     pub fn sample_since(&self, mark: Position, stride: usize) -> impl Iterator<Item = Key> + '_ {
         self.rows.iter().filter(move |(_, position)| **position > mark).step_by(stride).map(|(noted, _)| noted.key())

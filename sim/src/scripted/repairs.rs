@@ -299,20 +299,62 @@ fn a_former_primary_repairs_a_piece_that_was_damaged_on_all_backups_before_its_l
     }
 }
 
+/// Waits until the node is in sync again. Its outdated first piece must not be served.
+fn assert_not_repaired_by(stage: &Stage, node: usize, replicas: usize, file: ObjectRef) {
+    assert!(stage.stored_data(node, 0, file)[3..] == GOOD[3..]);
+    stage.boot(node);
+    stage.until(|| stage.in_sync(0).len() == replicas);
+    assert_eq!(stage.call(read(file, 0, 9)).map(|_| stage.read(file)[..9].to_vec()), Err(Errno::EIO));
+    stage.run(write(file, 0, &GOOD));
+}
+
 #[test]
 fn a_former_primary_that_has_lost_its_last_writes_does_not_repair_their_piece() {
-    play(Scenario { checkpoint_ticks: Some(15), ..checksummed(3) }, |stage| {
+    // The outdated copy may have the bytes of the resent write by chance.
+    for start in [&GOOD[..3], b"new"] {
+        play(Scenario { checkpoint_ticks: Some(15), ..checksummed(3) }, |stage| {
+            let file = make_file(stage);
+            stage.run(write_sync(file, 0, start));
+            stage.run(write(file, 0, &[9; 4096]));
+            [1, 2].into_iter().for_each(|node| stage.sync_node(node));
+            assert_eq!(fail_over_after_write_into_bad_sectors(stage, file), 1);
+            stage.run(write_sync(file, 8192, b"synced"));
+            stage.lose_power(0, Kept::Nothing);
+            assert_not_repaired_by(stage, 0, 3, file);
+        });
+    }
+}
+
+#[test]
+fn a_backup_that_has_lost_a_write_does_not_repair_its_piece() {
+    play(Scenario { checkpoint_ticks: Some(15), ..checksummed(2) }, |stage| {
         let file = make_file(stage);
         stage.run(write(file, 0, &[9; 4096]));
-        [1, 2].into_iter().for_each(|node| stage.sync_node(node));
-        assert_eq!(fail_over_after_write_into_bad_sectors(stage, file), 1);
+        stage.sync_node(0);
+        let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+        corrupt(stage, 0, file, 5, BadSector);
+        stage.run(write(file, 0, b"new"));
+        stage.lose_power(1, Kept::Nothing);
+        stage.cluster.rules.end(repairs, false);
         stage.run(write_sync(file, 8192, b"synced"));
-        stage.lose_power(0, Kept::Nothing);
-        assert!(stage.stored_data(0, 0, file) == GOOD);
-        stage.boot(0);
-        stage.until(|| stage.in_sync(0).len() == 3);
-        assert_eq!(stage.call(read(file, 0, 9)).err(), Some(Errno::EIO));
-        stage.run(write(file, 0, &GOOD));
+        assert_not_repaired_by(stage, 1, 2, file);
+    });
+}
+
+#[test]
+fn a_backup_that_has_never_received_a_write_does_not_repair_its_piece() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        let effects = lose_effects(stage, 1);
+        let whole = start_waiting(stage, write(file, 0, &[9; 4096]));
+        stage.sync_node(0);
+        corrupt(stage, 0, file, 5, BadSector);
+        let partial = start_waiting(stage, write(file, 0, b"new"));
+        stage.kill(1);
+        stage.discard(effects);
+        assert_eq!((stage.errno(&whole), stage.errno(&partial)), (None, None));
+        stage.run(write_sync(file, 8192, b"synced"));
+        assert_not_repaired_by(stage, 1, 2, file);
     });
 }
 

@@ -181,6 +181,8 @@ pub enum Action {
     Adopt {
         /// The effect.
         effect: Arc<Ordered>,
+        /// All changes that this brick has before it are at or below this position.
+        follows: Position,
     },
     /// Read these effects from the log and call `Member::loaded`.
     Load {

@@ -400,7 +400,7 @@ impl Node {
                 let effects = self.disk.load(&positions);
                 self.out.push(Out::Peer(from, Message::ToPrimary(stream, ToPrimary::Fetched { effects })));
             }
-            Action::Adopt { effect } => {
+            Action::Adopt { effect, .. } => {
                 let load = self.loads.get(&effect.payload.joined());
                 let Load::Fx(fx, op, kept) = &*load else { return };
                 if let Err(what) = self.disk.apply(&effect, fx, *op, Did::Applied) {

@@ -218,7 +218,7 @@ impl Set {
                 let effects = positions.iter().map(|at| self.logs[&me][at].clone()).collect();
                 self.tell(me, from, stream, ToPrimary::Fetched { effects });
             }
-            Action::Adopt { effect } => {
+            Action::Adopt { effect, .. } => {
                 self.applied.push((me, effect.position.seq, false));
                 self.logs.get_mut(&me).unwrap().insert(effect.position, Ordered::clone(&effect));
             }

@@ -46,7 +46,9 @@ fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Actio
             pacing::report(engine);
             state.results().store(set, &effect);
         }
-        Action::Adopt { effect } => adopt(engine, &effect).map(|effect| state.results().store(set, &effect))?,
+        Action::Adopt { effect, follows } => {
+            adopt(engine, &effect, follows).map(|effect| state.results().store(set, &effect))?
+        }
         Action::Load { positions } => {
             if let (effects, Some(replica)) = (load(engine, &positions), engine.replica_mut()) {
                 replica.member.loaded(replica.now_ms(), effects);
@@ -149,6 +151,7 @@ pub fn note_at_mark(engine: &mut SetEngine, note: Note) -> Result<(), Errno> {
 /// Applies an effect of the primary and answers it. `None` if the brick has refused it.
 fn apply(engine: &mut SetEngine, from: (Stream, BrickId), ordered: &Ordered, is_dropped: bool) -> Option<Effect> {
     let received = engine.receive(ordered, is_dropped);
+    super::patches::date(engine, ordered);
     let outcome = received.as_ref().map_or_else(|error| MemberOutcome::Refused(*error), |_| MemberOutcome::Done);
     let free = disks::measure(engine).map_or(FreeSpace::UNKNOWN, |space| disks::free_space(engine, &space));
     let replica = engine.replica_mut()?;
@@ -162,11 +165,12 @@ fn apply(engine: &mut SetEngine, from: (Stream, BrickId), ordered: &Ordered, is_
 }
 
 /// Applies an effect of a former primary.
-fn adopt(engine: &mut SetEngine, ordered: &Ordered) -> Result<Effect, Errno> {
+fn adopt(engine: &mut SetEngine, ordered: &Ordered, follows: Position) -> Result<Effect, Errno> {
     if !engine.may_write_over(&ordered.keys) {
         engine.name_adopted(&ordered.keys)?;
     }
     let effect = engine.receive(ordered, false)?;
+    super::patches::date_by(engine, ordered, |_, _| follows);
     engine.replica_mut().into_iter().for_each(|replica| replica.note_recent(ordered));
     Ok(effect)
 }

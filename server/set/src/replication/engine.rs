@@ -238,6 +238,9 @@ impl SetEngine {
     /// Sends an applied effect to the backups. A write comes with the file's new modification time and the data.
     pub(crate) fn replicate(&mut self, effect: &Effect, write: Option<(Timestamp, &Bytes)>) -> Result<(), Stop> {
         let (mtime, data) = write.unzip();
+        if let Some(ordered) = self.replica().and_then(|replica| replica.ordered.as_ref()) {
+            super::patches::date(self, ordered);
+        }
         let sent = self.replica_mut().map_or(Ok(()), |replica| replica.commit(effect, mtime, data));
         sent.map_err(|error| self.leave_half_done(error))
     }

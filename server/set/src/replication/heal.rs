@@ -193,6 +193,9 @@ pub fn take_over(
     let (changed, mut answered) = keys_of_heal(engine, key, content);
     engine.note(position, Note::Healed(changed))?;
     engine.note_position(position);
+    if let (Key::Data { .. }, Some(replica)) = (key, engine.replica()) {
+        engine.store.checksums().note_complete_to(replica.member.journal().mark());
+    }
     let taken = requested_names(engine.store(), key, content).and_then(|names| {
         answered.extend(names);
         answered.extend(set_aside::before_removal(engine, key, absence)?);

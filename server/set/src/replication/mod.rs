@@ -54,6 +54,7 @@ pub mod outage_file;
 pub mod overwrites;
 pub mod pacing;
 pub mod past;
+pub mod patches;
 pub mod payload;
 pub mod read_check;
 pub mod repair;
@@ -472,7 +473,7 @@ impl Replica {
     /// Where those effects write over data that are to be adopted next.
     fn adopted_next(&self) -> Vec<(Gfid, std::ops::Range<u64>)> {
         let adopted = self.queue.iter().map_while(|action| match action {
-            Action::Adopt { effect } => Some(effect),
+            Action::Adopt { effect, .. } => Some(effect),
             _ => None,
         });
         adopted.flat_map(|effect| overwritten(&effect.keys)).collect()

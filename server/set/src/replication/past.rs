@@ -113,7 +113,7 @@ pub fn begin(dot_dir: &Path, set: &SetMap, me: BrickId) -> anyhow::Result<()> {
 /// The epochs by which a replica that starts judges the pieces in doubt. An older copy may lack data of any epoch.
 pub fn epochs(dot_dir: &Path, is_older: bool) -> Epochs {
     let last = Past::read(dot_dir).ok().flatten().map(|past| past.in_sync).filter(|epoch| *epoch > 0 && !is_older);
-    Epochs { in_sync: last, doubts: last }
+    Epochs { in_sync: last, doubts: last, ..Epochs::default() }
 }
 
 /// What the brick of a set on this node says after a restore.

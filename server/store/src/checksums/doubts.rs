@@ -19,6 +19,7 @@ use crate::fs::File;
 use crate::tail::Tail;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::position::Position;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -62,6 +63,8 @@ pub struct Epochs {
     pub in_sync: Option<u64>,
     /// A replica that was in sync in this epoch or later has all synced changes of the pieces that are in doubt here.
     pub doubts: Option<u64>,
+    /// It has every effect up to this position.
+    pub complete_to: Position,
 }
 
 pub fn cancels_earlier(sum: &Sum) -> bool {
@@ -292,6 +295,11 @@ impl Checksums {
         let raise = |epochs: &mut Epochs| epochs.in_sync = epochs.in_sync.max(Some(epoch));
         self.lock().epochs.iter_mut().for_each(raise);
         self.with(|ledger| raise(&mut ledger.epochs));
+    }
+
+    /// Records that the replica has every effect up to a position, before it is healed.
+    pub fn note_complete_to(&self, position: Position) {
+        self.lock().epochs.iter_mut().for_each(|epochs| epochs.complete_to = epochs.complete_to.max(position));
     }
 
     /// The files of the log that have to be durable with synced data. Only replicas rely on that.

@@ -9,6 +9,7 @@ use crate::files::DataFile as _;
 use crate::fs::File;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::position::Position;
 use bytes::Bytes;
 use rustix::fs::OFlags;
 use std::ops::Range;
@@ -62,6 +63,11 @@ impl Checksums {
     /// Whether this replica was in sync in an epoch or later.
     pub(crate) fn was_in_sync(&self, epoch: u64) -> bool {
         self.lock().epochs.is_some_and(|epochs| epochs.in_sync >= Some(epoch))
+    }
+
+    /// Whether this replica has every effect up to a position.
+    pub(crate) fn has_effects_to(&self, position: Position) -> bool {
+        self.lock().epochs.is_some_and(|epochs| epochs.complete_to >= position)
     }
 
     /// Stores pieces by their offsets. The marks are durable before any damaged byte is written.

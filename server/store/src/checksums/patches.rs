@@ -8,11 +8,12 @@
 
 use super::Checksums;
 use super::ledger::{Ledger, read_piece};
-use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, ZEROS, only, pieces_of, sum_of};
+use super::pieces::{PIECE, PIECE_BYTES, POISON, Ranges, Sum, UNKNOWN, ZEROS, bytes_of, only, pieces_of, sum_of};
 use crate::feed::Edit;
 use crate::fs::File;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::position::Position;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -36,7 +37,7 @@ struct Undo {
 /// What release 0.5.0 adds to a stored patch.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Details {
-    /// The epoch of the first change. A replica that was in sync then has the other bytes.
+    /// The epoch of the first change.
     since: Option<u64>,
     /// The changed bytes before the last change, which a crash may have prevented.
     changed_before: Option<Ranges>,
@@ -44,6 +45,8 @@ pub struct Details {
     written: Vec<u8>,
     /// The last of the changes that was resent after a failover.
     resent: Option<ResentWrite>,
+    /// See `Patch::follows`.
+    follows: Option<Position>,
 }
 
 /// A write into a damaged piece that this brick has applied in a later epoch than its primary did. That primary may have
@@ -63,7 +66,7 @@ impl ResentWrite {
         self.epoch
     }
 
-    /// Whether a copy of the piece has the written bytes. One that lacks them may lack earlier writes too.
+    /// Whether a copy of the piece has the written bytes. An outdated copy can have them by chance.
     pub fn is_in(&self, copy: &[u8]) -> bool {
         let [start, end] = self.bounds;
         copy.get(start as usize..end as usize).is_some_and(|bytes| sum_of(bytes) == self.sum)
@@ -180,19 +183,24 @@ impl Patch {
         !self.undo.changed.is_empty()
     }
 
-    /// A replica that was in sync in this epoch or later has the unchanged bytes.
+    /// A replica that was in sync in this epoch or later, and has all effects up to `follows`, has the unchanged bytes.
     pub fn since(&self) -> Option<u64> {
         self.undo.details.since
     }
 
-    /// A replica that was in sync in the epoch of this write, and has it, has the unchanged bytes too.
+    /// The same holds for a replica that was in sync in the epoch of this write, and has it.
     pub fn resent(&self) -> Option<ResentWrite> {
         self.undo.details.resent
     }
 
-    /// Sets `since` and `resent`, which travel apart from the patch.
-    pub fn with_details(mut self, since: Option<u64>, resent: Option<ResentWrite>) -> Patch {
-        (self.undo.details.since, self.undo.details.resent) = (since, resent);
+    /// All changes of the piece that the patch lacks are at or below this position. `None` if that is not known.
+    pub fn follows(&self) -> Option<Position> {
+        self.undo.details.follows
+    }
+
+    /// Sets `since`, `resent` and `follows`, which travel apart from the patch.
+    pub fn with_details(mut self, since: Option<u64>, resent: Option<ResentWrite>, follows: Option<Position>) -> Patch {
+        self.undo.details = Details { since, resent, follows, ..self.undo.details };
         self
     }
 
@@ -280,6 +288,27 @@ pub fn note(
 }
 
 impl Checksums {
+    /// Sets `Patch::follows` in the patches that a change of a range has begun. `position_of` gets the bytes of a piece.
+    pub fn date_patches(
+        &self,
+        gfid: &Gfid,
+        range: Range<u64>,
+        position_of: impl Fn(Range<u64>) -> Position,
+    ) -> Result<(), Errno> {
+        let date = |Ledger { header, .. }: &mut Ledger| {
+            let (pieces, mut is_changed) = (pieces_of(&range), false);
+            let keys = (gfid.0, pieces.start)..(gfid.0, pieces.end);
+            for ((_, piece), (undo, _)) in header.state.patches.0.range_mut(keys) {
+                if undo.details.follows.is_none() && !undo.changed.is_empty() {
+                    undo.details.follows = Some(position_of(bytes_of(&only(*piece))));
+                    is_changed = true;
+                }
+            }
+            if is_changed { header.save() } else { Ok(()) }
+        };
+        self.run(date).map(drop)
+    }
+
     /// Records the epoch of a write that another replica has sent, in the patches that have begun in a later one.
     pub fn note_received_write(&self, gfid: &Gfid, range: Range<u64>, epoch: u64) -> Result<(), Errno> {
         let note = |Ledger { header, .. }: &mut Ledger| {

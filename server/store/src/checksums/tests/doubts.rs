@@ -5,13 +5,20 @@ use crate::checksums::{Checkpoint, DAMAGED, Epochs, Verdict};
 use crate::files::FileStore as _;
 use crate::sim::disk::content::Corruption::BadSector;
 use crate::{BrickStore as _, fs};
+use brickfs_common::replicate::position::Position;
 use std::time::Duration;
 
 impl Brick {
     /// Makes it a replica that was last in sync in an epoch.
     fn in_epoch(self, epoch: u64) -> Brick {
-        self.checksums().set_epochs(Some(Epochs { in_sync: Some(epoch), doubts: Some(epoch) }));
+        self.checksums().set_epochs(Some(Epochs { in_sync: Some(epoch), doubts: Some(epoch), ..Epochs::default() }));
         self
+    }
+
+    /// Says that its patches follow an effect, and that another replica has all effects up to `complete_to`.
+    fn date_patches(&self, follows: u64, other: &Brick, complete_to: u64) {
+        self.checksums().date_patches(&FILE, 0..8192, |_| Position::new(1, follows)).unwrap();
+        other.checksums().note_complete_to(Position::new(1, complete_to));
     }
 
     fn fsync(&mut self) {
@@ -154,14 +161,17 @@ fn no_crash_of_a_heal_makes_copied_damage_valid_or_forgets_its_checksum() {
 }
 
 #[test]
-fn a_replica_that_got_the_write_into_a_bad_block_keeps_its_copy() {
-    let [mut source, mut good] = [0, 1].map(replica);
-    source.disks.lock().corrupt(SET, FILE, 4096, BadSector);
-    source.write(FILE, 5000, &[2]).and(good.write(FILE, 5000, &[2])).unwrap();
-    source.checksums().note_in_sync(2);
-    source.write(FILE, 5001, &[3]).unwrap();
-    good.heal_from(&mut source).unwrap();
-    assert_eq!(good.read(FILE, 4999, 4), Ok(vec![1, 2, 3, 1]));
+fn a_replica_that_got_the_write_into_a_bad_block_keeps_its_copy_if_it_has_the_earlier_effects() {
+    for (complete_to, expected) in [(5, Ok(vec![1, 2, 3, 1])), (4, Err(DAMAGED))] {
+        let [mut source, mut good] = [0, 1].map(replica);
+        source.disks.lock().corrupt(SET, FILE, 4096, BadSector);
+        source.write(FILE, 5000, &[2]).and(good.write(FILE, 5000, &[2])).unwrap();
+        source.date_patches(5, &good, complete_to);
+        source.checksums().note_in_sync(2);
+        source.write(FILE, 5001, &[3]).unwrap();
+        good.heal_from(&mut source).unwrap();
+        assert_eq!(good.read(FILE, 4999, 4), expected);
+    }
 }
 
 #[test]
@@ -173,6 +183,7 @@ fn a_copy_without_a_checksum_is_kept_only_if_it_is_current_and_the_patch_cannot_
         other.checksums().turn_off();
         source.disks.lock().corrupt(SET, FILE, 4096, BadSector);
         source.write(FILE, 5000, &[2]).unwrap();
+        source.date_patches(5, &other, 5);
         if has_write {
             other.write(FILE, 5000, &[2]).unwrap();
         } else {

@@ -10,6 +10,7 @@ use crate::checksums::{Checksums, Inspected, PIECE_BYTES, Patch, Received, Resen
 use crate::files::{DataFile as _, Reserved};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::replicate::position::Position;
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::time::Duration;
@@ -44,6 +45,8 @@ pub(super) struct Details {
     unchanged_since: Option<u64>,
     /// See `Patch::resent`.
     resent: Option<ResentWrite>,
+    /// See `Patch::follows`.
+    follows: Option<Position>,
 }
 
 fn describe(checksums: &Checksums, gfid: &Gfid, offset: u64, size: u64) -> Result<(Damage, Vec<u8>), Errno> {
@@ -59,6 +62,7 @@ fn describe(checksums: &Checksums, gfid: &Gfid, offset: u64, size: u64) -> Resul
             .filter(|it| it.has_changes() || sum.is_none())
             .map_or(unchanged_since, Patch::since),
         resent: patch.as_ref().filter(|it| it.has_changes()).and_then(Patch::resent),
+        follows: patch.as_ref().and_then(Patch::follows),
     };
     Ok((Damage { offset, sum, patch, details }, data.to_vec()))
 }
@@ -152,8 +156,7 @@ pub(super) fn salvage(
         let (theirs, end) = as_sent(&own.data, piece.clone(), &sent, state);
         let end = end.max(details.end);
         left.least_size = left.least_size.max(end.min(sent.end));
-        let is_current = details.unchanged_since.is_some_and(|epoch| checksums.was_in_sync(epoch))
-            || details.resent.is_some_and(|write| checksums.was_in_sync(write.epoch()) && write.is_in(&own.data));
+        let is_current = is_current(checksums, &damage, &own.data);
         match decide(damage, theirs, &own, is_current) {
             Received::Provisional(bytes) if !details.is_in_doubt => {
                 let end = end.max(offset + own.data.len() as u64).min(sent.end);
@@ -166,6 +169,17 @@ pub(super) fn salvage(
         }
     }
     Ok(left)
+}
+
+/// Whether this replica's copy `own` has missed no synced change of the piece apart from those in the patch.
+fn is_current(checksums: &Checksums, Damage { sum, patch, details, .. }: &Damage, own: &[u8]) -> bool {
+    let was_in_sync = details.unchanged_since.is_some_and(|epoch| checksums.was_in_sync(epoch))
+        || details.resent.is_some_and(|write| checksums.was_in_sync(write.epoch()) && write.is_in(own));
+    // A replica that was in sync may have lost the last write before the patch in a power loss, or never received it.
+    // An unconfirmed piece is exempt: without this copy, the repair would accept it although it may have rotted.
+    let needs_mark = patch.as_ref().is_some_and(|it| it.has_changes() || sum.is_none())
+        && !(details.is_unconfirmed || details.is_copy);
+    was_in_sync && (!needs_mark || details.follows.is_some_and(|position| checksums.has_effects_to(position)))
 }
 
 /// The whole piece that the heal would leave here, and the end of the data that was sent of it.
@@ -184,8 +198,7 @@ fn padded(data: &[u8]) -> Vec<u8> {
     [data, &[0; PIECE_BYTES as usize][data.len()..]].concat()
 }
 
-/// `Received::Provisional` has the right bytes. With `is_current`, this replica has missed no synced change of the piece
-/// apart from those in the patch.
+/// `Received::Provisional` has the right bytes.
 fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Inspected, is_current: bool) -> Received {
     let (ours, is_in_doubt) = (padded(&own.data), details.is_in_doubt);
     #[cfg(any(test, feature = "simulated"))]
@@ -216,7 +229,7 @@ fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Ins
         return Received::Unchanged;
     }
     // Even marked bytes may be verified ones that an earlier heal has kept.
-    let patch = patch.map(|patch| patch.with_details(details.unchanged_since, details.resent));
+    let patch = patch.map(|patch| patch.with_details(details.unchanged_since, details.resent, details.follows));
     let copy_of = (details.is_unconfirmed || details.is_copy).then(|| sum_of(&theirs));
     Received::Damaged { data: (!has_data).then_some(theirs), sum, patch, is_in_doubt, copy_of }
 }
