@@ -52,8 +52,7 @@ fn upgrade(mountpoint: &Path) -> anyhow::Result<(String, Duration)> {
     let offer = Offer { version: PROGRAM_VERSION.to_owned(), reads: vec![STATE_VERSION] };
     let (stop, probed) = probe(root);
     let outcome = messages::send(&socket, &offer, &[program.as_fd()]).and_then(|()| messages::receive(&socket));
-    let unknown =
-        "the mount has not reported a result; see the mount's log, and try again";
+    let unknown = "the mount has not reported a result; see the mount's log, and try again";
     let from = match outcome.context(unknown)?.0 {
         Outcome::Upgraded { from } => from,
         Outcome::Failed { version, reason } => bail!("{reason}; version {version} goes on serving"),

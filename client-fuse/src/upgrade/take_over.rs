@@ -29,7 +29,8 @@ pub fn take_over(
     (worker, handover): (&Arc<Worker>, &Handover),
     Upgrade { device, state, command, failure }: Upgrade,
 ) -> anyhow::Result<Serving> {
-    let Saved { version, mount, requests, sizes, connected } = read_state(&state).context("cannot read the mount's state")?;
+    let Saved { version, mount, requests, sizes, connected } =
+        read_state(&state).context("cannot read the mount's state")?;
     let Restored { ledger, inheritance, root, counted } = daemon::restore(point, worker, handover)?;
     let volume = Volume::restore(&inheritance.records, None)?;
     volume.note_sizes(&sizes);

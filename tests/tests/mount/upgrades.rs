@@ -218,8 +218,11 @@ fn the_old_program_goes_on_if_the_new_one_dies_hangs_or_reaches_no_server() {
         let file = open(&path)?;
         flock(&file)?;
         let mut waiter = wait_for_flock(&path)?;
-        let faults =
-            [(Some(Signal::KILL), "has ended"), (Some(Signal::STOP), "was not ready"), (None, "a server does not answer")];
+        let faults = [
+            (Some(Signal::KILL), "has ended"),
+            (Some(Signal::STOP), "was not ready"),
+            (None, "a server does not answer"),
+        ];
         for (round, (fault, words)) in (0..).zip(faults) {
             file.write_all_at(b"x", round).and_then(|()| file.sync_all())?;
             fail_trial(&cluster, &mount, fault, words)?;
@@ -284,7 +287,8 @@ fn an_upgrade_that_cannot_drain_changes_nothing() {
 fn a_mount_keeps_its_connections_if_it_could_not_open_new_ones() {
     case(MOUNT, |case| {
         let site = Site::start(case, 2, 2)?;
-        let mount = Mount::start(&site.nodes.socket(1), &format!("localhost:/{}", site::VOLUME), &site.dir.join("mnt"), &[])?;
+        let mount =
+            Mount::start(&site.nodes.socket(1), &format!("localhost:/{}", site::VOLUME), &site.dir.join("mnt"), &[])?;
         let worker = mount.process()?.pid();
         // Without the first, the mount could not reconnect to its own node, and without the second not to the other.
         for needed in [site.nodes.socket(1), site.nodes.state_dir(1).join("tls/node.pem")] {
