@@ -104,8 +104,10 @@ pub async fn run(node: Arc<Node>) {
         let changing = node.changing_members.lock().await;
         let status = node.member.status();
         drop_key_without_vote(&node, &status, &mut keyless_since);
-        if let Some(fault) = &status.fault {
-            tracing::error!(fault, "Raft has stopped on this node: it applies no more commands");
+        if status.fault.is_some() {
+            if let Some(fault) = node.member.unexpected_fault() {
+                tracing::error!(fault, "Raft has stopped on this node: it applies no more commands");
+            }
             return;
         }
         if matches!(node.state(), Err(CommandError::Removed)) {

@@ -49,6 +49,8 @@ pub struct RaftMember {
     has_diverged: Arc<AtomicBool>,
     /// See `allow_for`.
     allowance_ms: Arc<AtomicU64>,
+    /// See `unexpected_fault`.
+    is_stopping: Arc<AtomicBool>,
     db: ClusterDb,
     link: Arc<dyn PeerLink>,
 }
@@ -105,6 +107,7 @@ impl RaftMember {
             is_retiring: Arc::default(),
             has_diverged: Arc::default(),
             allowance_ms: Arc::default(),
+            is_stopping: Arc::default(),
             db: db.clone(),
             link,
         };
@@ -399,8 +402,14 @@ impl RaftMember {
         }
     }
 
+    /// Like `fault`, but `None` once `stop` was called.
+    pub fn unexpected_fault(&self) -> Option<String> {
+        self.fault().filter(|_| !self.is_stopping.load(Ordering::SeqCst))
+    }
+
     /// Ends the member. What it acknowledged is on the disk in any case.
     pub async fn stop(&self) {
+        self.is_stopping.store(true, Ordering::SeqCst);
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(%error, "Raft did not shut down cleanly");
         }

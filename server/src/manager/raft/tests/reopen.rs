@@ -133,6 +133,10 @@ async fn a_stopped_member_says_so() {
     let told = tokio::time::timeout(Duration::from_secs(5), running.member.propose(rename(1, "alpha"), soon()));
     assert_eq!(told.await.unwrap(), Err(crate::manager::raft::ProposeError::Stopped));
     assert_eq!(running.member.leader(), None);
+    assert!(
+        running.member.fault().is_some() && running.member.unexpected_fault().is_none(),
+        "a stop is logged as an error"
+    );
 }
 
 #[tokio::test]
