@@ -169,7 +169,7 @@ pub async fn try_connection(handshake: &Handshake, timeout: Duration) -> Result<
         }
     };
     match tokio::time::timeout(timeout, connect_to_any(&addresses, &tls, None)).await {
-        Ok(connected) => connected.map(drop).map_err(|error| format!("{}: {error}", addresses.join(", "))),
+        Ok(connected) => connected.map(drop).map_err(|error| error.to_string()),
         Err(_) => Err(format!("{}: the connection timed out", addresses.join(", "))),
     }
 }

@@ -14,6 +14,7 @@ use crate::{messages, restart};
 use anyhow::{Context as _, ensure};
 use brickfs_client::volume::{ConnectError, Volume};
 use std::fs::File;
+use std::mem::ManuallyDrop;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -44,6 +45,8 @@ pub fn take_over(
         failure.is_some() || is_compatible(&feed.init_reply, &handover.init_reply),
         "it needs other features of the kernel; mount the volume again instead"
     );
+    // After a failure, fuser would log the closed socket as a bad request.
+    let feed = ManuallyDrop::new(feed);
     let isolation = Isolation::if_needed(&worker.device, &session);
     let session = parts.read_requests(session, &device)?;
     replay(&feed, &controls, controls.restore(requests))?;
@@ -52,7 +55,7 @@ pub fn take_over(
     }
     worker.report_ready()?;
 
-    feed.connect(&device)?;
+    ManuallyDrop::into_inner(feed).connect(&device)?;
     restart::apply_releases(&worker.device, &fs, &volume);
     parts.start_threads(&session, isolation, Some((worker, device)))?;
     controls.lock_waits.release();

@@ -201,9 +201,6 @@ fn fail_trial(cluster: &Cluster, mount: &Mount, fault: Option<Signal>, words: &s
         let new =
             eventually_ok("the new program starts", SOON, || mount.process().ok().filter(is_new).context("none"))?;
         fault.into_iter().try_for_each(|signal| new.signal(signal))?;
-        if fault == Some(Signal::STOP) {
-            must_fail(mount.path(), "another upgrade of it is running")?;
-        }
         command.join().expect("the command's thread panicked")
     });
     cluster.brickd()?.signal(Signal::CONT)?;
@@ -229,6 +226,7 @@ fn the_old_program_goes_on_if_the_new_one_dies_hangs_or_reaches_no_server() {
             // The next old program is not the keeper's own.
             upgrade(&mount)?;
         }
+        ensure!(!mount.log().contains("fuser"), "{}", mount.log());
         file.write_all_at(b"y", 3).and_then(|()| file.sync_all())?;
         ensure!(fs::read(other.path().join("file"))? == b"xxxy" && waiter.try_wait()?.is_none());
         ensure!(locks::is_refused(&flock(&open(&other.path().join("file"))?)));
@@ -300,6 +298,27 @@ fn a_mount_keeps_its_connections_if_it_could_not_open_new_ones() {
         }
         ensure!(mount.process()?.pid() == worker);
         upgrade(&mount)
+    });
+}
+
+#[test]
+fn of_two_commands_at_once_one_upgrades_and_the_other_is_told_to_wait() {
+    case(MOUNT, |case| {
+        let (_cluster, mount) = one_brick(&case.in_memory()?, "rw")?;
+        let worker = mount.process()?;
+        worker.signal(Signal::STOP)?;
+        let mut results = std::thread::scope(|scope| {
+            let commands = [(); 2].map(|()| scope.spawn(|| try_upgrade(mount.path())));
+            let refused = eventually("one is refused", SOON, || commands.iter().any(|it| it.is_finished()));
+            worker.signal(Signal::CONT).and(refused)?;
+            commands
+                .into_iter()
+                .map(|it| it.join().expect("a command's thread panicked"))
+                .collect::<anyhow::Result<Vec<_>>>()
+        })?;
+        results.sort_by_key(|ran| ran.code);
+        ensure!(results.remove(1).refused(FAILED)?.contains("another upgrade of it is running"));
+        results.remove(0).ok().map(drop)
     });
 }
 
