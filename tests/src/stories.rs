@@ -212,7 +212,7 @@ impl Story {
             Kind::SyncedWrites => self.check_synced_writes(&a),
             Kind::Truncate => match (look(&a)?, self.steps_done) {
                 (found, 0) => check_unsynced(&found, first),
-                (Found::Content(found), 1..=2) if found == *first => Ok(()),
+                (Found::Content(found), 1..=2) if found == *first || found == half_truncated(first) => Ok(()),
                 (Found::Content(found), _) if found == first[..first.len() / 2] => Ok(()),
                 (found, _) => bail!("after the truncate: {}", shown(&found)),
             },
@@ -368,6 +368,13 @@ fn check_prefix(found: &[u8], expected: &[u8]) -> anyhow::Result<()> {
     let wrong = found.iter().zip(expected).position(|(found, expected)| found != expected && *found != 0);
     ensure!(wrong.is_none(), "byte {wrong:?} was never written");
     Ok(())
+}
+
+/// A truncation zeroes the rest of its last block in place. As on a local XFS, that block can reach the disk before the size.
+fn half_truncated(content: &[u8]) -> Vec<u8> {
+    let (mut content, size) = (content.to_vec(), content.len() / 2);
+    content.iter_mut().take(size.next_multiple_of(4096)).skip(size).for_each(|byte| *byte = 0);
+    content
 }
 
 fn shown(found: &Found) -> String {
