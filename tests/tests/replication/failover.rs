@@ -294,6 +294,8 @@ fn members_that_fill_up_together_stay_in_sync() {
 fn what_a_disk_cannot_read_any_more_is_read_from_another() {
     case(LOOP_MOUNT, |case| {
         let (safe, disks) = start_on_ext4(case)?;
+        // Otherwise the backup may serve the whole file, and nothing reads the failed disk.
+        safe.nodes.brickctl(3, &["volume", "set", VOLUME, "replica-reads", "off"])?.ok()?;
         let mount = safe.mount(3, "m")?;
         Scrub::new(safe.nodes.socket(3), VOLUME).wait_covered()?;
         // As much as the half of the disk that will be left, where other things are as well.
