@@ -31,6 +31,7 @@ pub struct Inspected {
 }
 
 /// What a heal makes of a piece that its source cannot serve.
+#[allow(clippy::large_enum_variant, reason = "each one comes with a 4 KiB piece")]
 pub enum Received {
     /// The piece stays unconfirmed with a vote of its own, or stays a copy of such a piece.
     Unchanged,
