@@ -116,6 +116,8 @@ fn a_failed_overwrite_after_an_upgrade_of_the_mount_keeps_the_size() {
         let file = File::options().write(true).open(mount.path().join(&name))?;
         file.set_len(5 * B)?;
         fill_last_set(&volume, other.path())?;
+        // Before a descriptor's first write, the kernel asks for an extended attribute, and that reply shows the size.
+        file.write_all_at(&data[..1], 0).and_then(|()| file.sync_all())?;
         shell("$1 --upgrade $2", &[&program("brickfs")?, &mount.path()])?.ok()?;
         must_be_full(copy(file, &data, 2 * BLOCK, 3 * BLOCK))?;
         ensure!(fs::metadata(other.path().join(&name))?.len() == 5 * B);
