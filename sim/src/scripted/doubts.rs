@@ -105,6 +105,29 @@ fn a_snapshot_waits_until_unconfirmed_pieces_are_settled() {
     });
 }
 
+#[test]
+fn a_snapshot_waits_for_a_replica_that_is_catching_up_and_can_settle_a_piece() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        stage.kill(1);
+        stage.run(write_sync(file, 8192, b"new"));
+        rot_before_outage(stage, file, 0, 0..1);
+        stage.boot(0);
+        stage.run(read(file, 4096, 9));
+        let heals = stage.hold(body!(Replica(_, Message::ToMember(_, ToMember::Heal { .. }))));
+        stage.boot(1);
+        stage.until_caught(heals);
+        ask_for_snapshot(stage, true);
+        stage.sleep(4_000);
+        assert!(!has_image(stage, 0));
+        stage.release(heals);
+        assert_eq!(failure(stage), None);
+        let (number, disks) = (stage.cluster.manager.volume().snapshots.all[0].number, &stage.cluster.nodes[0].disks);
+        let inode = disks.lock().image(file.home, number).unwrap().inodes[&file.gfid].number;
+        assert!(disks.lock().content(inode).read(0, 4096) == GOOD[..4096]);
+    });
+}
+
 /// Node 1 misses a write, and its heal marks the piece because that is unconfirmed on node 0. Then a snapshot is requested.
 /// Returns the rule that prevents the repair.
 fn snapshot_with_mark_in_doubt(stage: &Stage) -> Rule {

@@ -79,16 +79,18 @@ pub fn tick(shard: &impl Shard, engine: &mut SetEngine) {
 }
 
 /// Whether this brick has pieces that are unconfirmed, or marked and in doubt. It does not count after a whole round of repairs
-/// has just failed to settle any.
+/// has just failed to settle any, unless the repair awaits a replica that is catching up.
 pub fn is_settling(engine: &SetEngine) -> bool {
     let (Some(replica), checksums) = (engine.replica(), engine.disk().checksums()) else { return false };
     let progress = (replica.member.map().epoch, checksums.repaired_pieces());
     let schedule = &replica.compares.repairs.schedule;
     // `tick` does not try to repair the marks of a lone replica.
-    let has_sources = replica.member.map().in_sync.len() > 1;
+    let map = replica.member.map();
+    let has_sources = map.in_sync.len() > 1;
+    let awaits_replica = checksums.has_unconfirmed() && map.catching_up.iter().any(|brick| !map.fresh.contains(brick));
     replica.is_in_sync()
         && (checksums.has_unconfirmed() || (has_sources && checksums.has_marks_in_doubt()))
-        && (schedule.has_worker || schedule.tried_with != Some(progress))
+        && (awaits_replica || schedule.has_worker || schedule.tried_with != Some(progress))
 }
 
 /// Takes a report on the primary.
