@@ -351,24 +351,6 @@ fn data(reply: FopReply) -> Result<Bytes, Errno> {
 
 /// A directory that no brick has. A link count of 1 tells `find` that the number of subdirectories is unknown.
 fn directory_attr(alias: Gfid, time: Timestamp) -> Attr {
-    Attr {
-        gfid: alias,
-        home: SetId(0),
-        kind: Kind::Directory,
-        perm: 0o555,
-        uid: 0,
-        gid: 0,
-        nlink: 1,
-        size: 0,
-        blocks: 0,
-        rdev: 0,
-        atime: time,
-        mtime: time,
-        ctime: time,
-        btime: time,
-        project: 0,
-        has_capability: false,
-        has_acl: false,
-        change: 0,
-    }
+    let empty = Attr::empty(alias, SetId(0), Kind::Directory);
+    Attr { perm: 0o555, atime: time, mtime: time, ctime: time, btime: time, ..empty }
 }
