@@ -9,7 +9,6 @@ mod discovery;
 mod doctor;
 mod gluster;
 mod heal_text;
-mod ip;
 mod manual;
 mod members;
 mod node;

@@ -2,8 +2,9 @@
 
 use brickfs_admin::UsageError;
 use brickfs_common::volume_spec::shorten;
+use brickfs_host::ip;
 use std::io::{self, Read, Write as _};
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::process::{Command, Stdio};
 
 /// A host that is down, or goes down meanwhile, fails within a minute.
@@ -45,6 +46,18 @@ impl Destination {
     /// The host without the user.
     pub fn host(&self) -> &str {
         &self.host
+    }
+
+    /// The host's IP addresses. A name that does not resolve may be an alias from the SSH configuration.
+    pub fn resolve(&self) -> Vec<IpAddr> {
+        let addresses = ip::resolve(&self.host);
+        if !addresses.is_empty() {
+            return addresses;
+        }
+        let printed = Command::new("ssh").args(["-G", "--", &self.host]).output();
+        let settings = printed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
+        let name = settings.lines().find_map(|line| line.strip_prefix("hostname "));
+        name.filter(|name| *name != self.host).map(ip::resolve).unwrap_or_default()
     }
 
     /// Runs a shell command there. `input` must fit into a pipe's buffer.

@@ -6,6 +6,7 @@ pub mod config_file;
 pub mod file_system;
 pub mod heap;
 pub mod host_facts;
+pub mod ip;
 pub mod listener;
 pub mod log_filter;
 pub mod mount_table;

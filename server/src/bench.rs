@@ -49,6 +49,7 @@ impl Bricks {
             default_name: NODE.to_owned(),
             addresses: Vec::new(),
             is_address_guessed: false,
+            free_listener: None,
             connect_from: None,
             protocol: brickfs_common::versions::PEER_VERSIONS,
             certificate_life: Duration::from_secs(CERTIFICATE_LIFE_S),
@@ -56,7 +57,7 @@ impl Bricks {
         let opened = startup::open(&state_dir(dir), &settings)?;
         let ways = opened.ways(event_loop.scheduler().runtimes(), &Arc::default());
         let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways, event_loop.scheduler());
-        let manager = Manager::start(&opened, host.clone(), NodeRole::Server, Vec::new());
+        let manager = Manager::start(&opened, host.clone(), NodeRole::Server);
         manager.serve_bricks();
         let bricks = (1..=count).map(|number| format!("{NODE}:{}", dir.join(format!("b{number}")).display())).collect();
         let name = VOLUME.to_owned();

@@ -146,6 +146,8 @@ pub struct Config {
     pub addresses: Vec<String>,
     /// `addresses` is only the host name, because none was configured and there is no default route.
     pub is_address_guessed: bool,
+    /// The listen address, if it is a wildcard and `advertise` is not set. The node may then choose its address.
+    pub free_listener: Option<SocketAddr>,
     /// Own address of connections to other nodes.
     pub connect_from: Option<IpAddr>,
     /// What this node is for in a cluster that it joins.
@@ -241,6 +243,7 @@ fn merge(mut args: Args, file: &[Setting]) -> anyhow::Result<Config> {
     let config = Config {
         listen,
         is_address_guessed: !is_configured && addresses.iter().any(|address| address.parse::<SocketAddr>().is_err()),
+        free_listener: listen.filter(|listen| !is_configured && listen.ip().is_unspecified()),
         addresses,
         protocol: places.locate("max_protocol", protocol::limited_to(args.max_protocol))?,
         connect_from: args.connect_from,

@@ -105,7 +105,7 @@ fn serve_once(config: &Config) -> anyhow::Result<End> {
     let ways = opened.ways(scheduler.runtimes(), &activity);
     let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways, scheduler);
     opened.node.peers.deliver_to(&host);
-    let manager = Manager::start(&opened, host.clone(), config.role, opened.node.addresses.clone());
+    let manager = Manager::start(&opened, host.clone(), config.role);
     if config.poll {
         let activity = activity.clone();
         scheduler.spawn_poller(async move { polling::poll(&activity).await });

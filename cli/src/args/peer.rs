@@ -8,7 +8,7 @@ use std::time::Duration;
 pub enum PeerCommand {
     /// Join other nodes to this cluster, by running 'peer join' on them through ssh
     Probe {
-        /// Machines that run brickd, each as HOST or USER@HOST; members are skipped
+        /// Machines that run brickd, each as HOST or USER@HOST; a user other than root needs sudo without a password; members are skipped
         #[arg(required = true, value_name = "HOST")]
         hosts: Vec<String>,
     },

@@ -6,14 +6,18 @@ use crate::output::{print_error, print_json, write_out};
 use crate::ssh::{self, Destination, Finished};
 use crate::{Outcome, gluster};
 use anyhow::{Context as _, bail};
-use brickfs_admin::{Door, call, unexpected};
+use brickfs_admin::{Door, TOO_NEW, call, unexpected};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::report::ClusterReport;
 use brickfs_common::ids::ClusterId;
 use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
 use std::time::Duration;
 
 const JOIN: &str = "brickctl -o json peer join --token -";
+/// `JOIN`, through `sudo` for a user who may not administer `brickd`. The login shell need not be a POSIX one, and `sudo` may
+/// have another `PATH`.
+const JOIN_SCRIPT: &str = r#"sh -c 'program=$(command -v brickctl) || exit 127; [ "$(id -u)" = 0 ] || "$program" peer list </dev/null >/dev/null 2>&1 || set -- sudo -n; exec "$@" "$program" -o json peer join --token -'"#;
 /// Long enough to answer the prompts of `ssh`. The token of a failed attempt stays valid for as long.
 const TOKEN_LIFE: Duration = Duration::from_secs(300);
 const EXIT_NOT_FOUND: i32 = 127;
@@ -86,8 +90,35 @@ fn probe(global: &Global, door: &Door, destination: &Destination) -> anyhow::Res
     if let Some(node) = member.clone().filter(|node| is_reachable(&before, node)) {
         return Ok(State::AlreadyMember { node, reachable: true });
     }
+    if before.nodes.len() > 1 {
+        return join(door, destination, &before, member);
+    }
+    advertise_towards(door, destination.resolve())?;
+    let joined = join(door, destination, &before, member);
+    if joined.is_err() {
+        advertise_towards(door, Vec::new())?;
+    }
+    joined
+}
+
+/// Lets the first node of a cluster move to the network on which the second one is.
+fn advertise_towards(door: &Door, towards: Vec<IpAddr>) -> anyhow::Result<()> {
+    match call(door, &AdminCall::PeerAdvertise { towards }) {
+        // An older brickd keeps its address.
+        Err(error) if !format!("{error:#}").contains(TOO_NEW) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+/// `member` is the node that the host's name stands for.
+fn join(
+    door: &Door,
+    destination: &Destination,
+    before: &ClusterReport,
+    member: Option<String>,
+) -> anyhow::Result<State> {
     let token = make_token(door, Some(TOKEN_LIFE))?.token;
-    let finished = destination.run(JOIN, token.0.as_bytes()).context("cannot run ssh")?;
+    let finished = destination.run(JOIN_SCRIPT, token.0.as_bytes()).context("cannot run ssh")?;
     if finished.code != Some(0) {
         let reason = explain(&finished, &token.0);
         let is_down = finished.code == Some(ssh::EXIT_NO_CONNECTION) || reason.starts_with("cannot reach brickd");
@@ -97,7 +128,7 @@ fn probe(global: &Global, door: &Door, destination: &Destination) -> anyhow::Res
         };
     }
     match read_membership(&finished.stdout).filter(|joined| joined.cluster == before.cluster) {
-        Some(Membership { name, .. }) if is_reachable(&before, &name) => {
+        Some(Membership { name, .. }) if is_reachable(before, &name) => {
             Ok(State::AlreadyMember { node: name, reachable: true })
         }
         Some(Membership { name, .. }) => Ok(State::Joined { node: name }),
@@ -119,12 +150,50 @@ fn explain(finished: &Finished, token: &str) -> String {
     let errors = finished.stderr.replace(token, "TOKEN");
     let error_in =
         |line: &str| Some(serde_json::from_str::<serde_json::Value>(line).ok()?["error"].as_str()?.to_owned());
-    let last_line = errors.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("no message");
+    // A login that is turned away explains itself on standard output.
+    let said = last_lines(&finished.stdout.replace(token, "TOKEN")).into_iter().chain(last_lines(&errors));
+    let said = said.reduce(|all, line| format!("{all} / {line}")).unwrap_or_else(|| "no message".to_owned());
+    let is_from_sudo = errors.lines().any(|line| line.contains("sudo") || line.starts_with("Sorry, user "));
     let reason = match (errors.lines().find_map(error_in), finished.code) {
         (Some(error), _) => error,
+        (None, Some(ssh::EXIT_NO_CONNECTION)) if said.contains("Permission denied") => {
+            format!("ssh failed: {said} (give USER@HOST with a user who may log in and use sudo)")
+        }
+        (None, Some(ssh::EXIT_NO_CONNECTION)) => format!("ssh failed: {said}"),
+        (None, _) if is_from_sudo => {
+            format!("sudo failed there (allow it without a password, or use 'brickctl peer token'): {said}")
+        }
         (None, Some(EXIT_NOT_FOUND)) => "brickctl is not installed there: install BrickFS on it first".to_owned(),
-        (None, Some(ssh::EXIT_NO_CONNECTION)) => format!("ssh failed: {}", last_line.trim_start_matches("ssh: ")),
-        (None, _) => format!("'{JOIN}' failed there: {last_line}"),
+        (None, _) => format!("the login or '{JOIN}' failed there: {said}"),
     };
     reason.chars().take(REASON_MAX_CHARS).map(|c| if c.is_control() { ' ' } else { c }).collect()
+}
+
+/// The last two lines that say something. `ssh` often gives the cause before its last line.
+fn last_lines(text: &str) -> Vec<String> {
+    let lines = text.lines().map(|line| line.trim().trim_start_matches("ssh: "));
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("Warning: Permanently added"));
+    let mut last: Vec<String> = lines.rev().take(2).map(str::to_owned).collect();
+    last.reverse();
+    last
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn explained(code: i32, stdout: &str, stderr: &str) -> String {
+        explain(&Finished { code: Some(code), stdout: stdout.to_owned(), stderr: stderr.to_owned() }, "secret")
+    }
+
+    #[test]
+    fn a_failed_login_shows_its_cause() {
+        let cloud =
+            explained(142, "Log in as \"admin\". secret\n\n", "Warning: Permanently added 'n2' to the list.\r\n");
+        assert!(cloud.ends_with("failed there: Log in as \"admin\". TOKEN"), "{cloud}");
+        let keys = explained(255, "", "Banner\nReceived disconnect: Too many authentication failures\nDisconnected\n");
+        assert_eq!(keys, "ssh failed: Received disconnect: Too many authentication failures / Disconnected");
+        let no_sudo = explained(127, "", "sh: 1: exec: sudo: not found\n");
+        assert!(no_sudo.starts_with("sudo failed there"), "{no_sudo}");
+    }
 }

@@ -9,12 +9,12 @@
 
 use crate::args::Global;
 use crate::discovery;
-use crate::ip::{is_own, resolve};
 use anyhow::{Context as _, bail};
 use brickfs_admin::{Door, ask_once};
 use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, PeerInfo};
 use brickfs_common::ids::NodeId;
+use brickfs_host::ip::{is_own, resolve};
 use std::cell::OnceCell;
 use std::net::IpAddr;
 use std::time::Duration;

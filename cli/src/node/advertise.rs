@@ -3,7 +3,7 @@
 //! By itself, `brickd` takes the source address of the default route, which needs no name service. That is the wrong network
 //! if the host's name, by which operators reach it, stands for another of its addresses. The name is advertised then.
 
-use crate::ip;
+use brickfs_host::ip;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Addresses that are reserved for documentation, so only a default route leads to them. Nothing is sent there.

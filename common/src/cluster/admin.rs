@@ -242,6 +242,11 @@ pub enum AdminCall {
     ClusterRaft {},
     /// What each reachable node observes about its machine.
     InspectHosts {},
+    /// A node without `advertise`, other nodes or clients takes the address from which it reaches these, or its default if
+    /// there are none. Answered like `PeerList`.
+    PeerAdvertise {
+        towards: Vec<std::net::IpAddr>,
+    },
     /// A token that lets one node join, for this long; `None` for an hour. Each call makes a new one.
     PeerToken {
         valid_s: Option<u64>,
@@ -318,6 +323,7 @@ impl AdminCall {
             AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::PeerList {} => false,
             // Neither has to run once: an unused token ends by itself, and a node that has joined says so.
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => false,
+            AdminCall::PeerAdvertise { .. } => false,
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => false,
             AdminCall::InspectHosts {} => false,
             AdminCall::Spare { order } => !matches!(order, SpareOrder::List {}),

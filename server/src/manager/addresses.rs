@@ -45,7 +45,7 @@ impl Node {
         loop {
             ticks.tick().await;
             let Ok(state) = self.state() else { continue };
-            if state.nodes.get(&self.id).is_some_and(|own| own.addresses != self.addresses) {
+            if state.nodes.get(&self.id).is_some_and(|own| own.addresses != self.addresses.get()) {
                 let clients = self.peers.others().into_iter().filter_map(|node| self.peers.client(node));
                 // The probes report the nodes that cannot be reached.
                 join_all(clients.map(|client| self.announce_to(client))).await;
@@ -65,7 +65,7 @@ impl Node {
 
     pub(super) fn announcement(&self) -> Announcement {
         let mut addresses = lock(&self.peers.hints).announced();
-        addresses.insert(self.id, self.addresses.clone());
+        addresses.insert(self.id, self.addresses.get());
         Announcement { from: self.id, addresses }
     }
 

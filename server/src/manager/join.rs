@@ -4,6 +4,7 @@
 //! command; after that the next start finishes the join (`startup`), for the cluster has it as a member.
 
 use crate::manager::node::{CommandError, Node, now_ms};
+use crate::manager::own_address::resolve_all;
 use crate::manager::peers::{WIRE_MAX_BYTES, describe};
 use crate::security::authority::AuthorityCertificate;
 use crate::security::connect::connect_to_any;
@@ -35,14 +36,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node that has joined may take to get the cluster's state.
 const STATE_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
-
-/// What a node asks to become.
-pub struct Wish {
-    /// Its addresses for the others.
-    pub addresses: Vec<String>,
-    /// What it is for.
-    pub role: NodeRole,
-}
 
 impl Node {
     /// Makes a token that lets one node join.
@@ -123,7 +116,7 @@ impl Node {
 
     /// Makes this node a member of the cluster of a token. It has to be alone. Once it is, everything on it starts
     /// anew; asked again, it says what it is a member of.
-    pub async fn join(&self, address: Option<&str>, text: &str, wish: Wish) -> anyhow::Result<Joined> {
+    pub async fn join(&self, address: Option<&str>, text: &str, role: NodeRole) -> anyhow::Result<Joined> {
         if let Some(address) = address.filter(|_| text.is_empty()) {
             return self.join_own_cluster(TypedHost::parse(address)?.address()).await;
         }
@@ -143,7 +136,10 @@ impl Node {
                 return Ok(joined);
             }
         }
-        if wish.addresses.is_empty() {
+        let members = addresses.clone();
+        let choice = self.addresses.choose(&tokio::task::spawn_blocking(move || resolve_all(&members)).await?);
+        let own_addresses = self.addresses.with(choice);
+        if own_addresses.is_empty() {
             bail!("this node listens only on its Unix socket: start brickd with --listen ADDRESS:PORT first");
         }
         let key = NewKey::make()?;
@@ -153,8 +149,8 @@ impl Node {
             secret: Bytes::copy_from_slice(token.secret.as_bytes()),
             node: Bytes::copy_from_slice(&self.id.0),
             name: self.name(),
-            addresses: wish.addresses,
-            is_witness: wish.role == NodeRole::Witness,
+            addresses: own_addresses,
+            is_witness: role == NodeRole::Witness,
             request: key.request().to_owned(),
             supports: self.peers.protocol.cluster_version(),
         };
@@ -171,6 +167,7 @@ impl Node {
         if holder.role != Role::Peer {
             bail!("the cluster issued a certificate with the role {}: nothing was changed", holder.role);
         }
+        self.addresses.store(choice)?;
         // From here on the next start finishes what a crash cuts short.
         Identity::install(&self.state_dir, &key, &reply.certificate, &authority, holder, SystemTime::now())?;
         tracing::info!(cluster = %authority.cluster(), "joined a cluster, restarting as its member");
@@ -211,7 +208,10 @@ impl Node {
         let channel = Endpoint::from_static("http://brickd").connect_with_connector(connector).await;
         let channel = channel.map_err(|error| {
             let status = tonic::Status::from_error(Box::new(error));
-            anyhow::anyhow!("cannot reach the cluster: {}", describe(&status))
+            anyhow::anyhow!(
+                "cannot reach the cluster: {}; check the firewall, and 'advertise' on that node",
+                describe(&status)
+            )
         })?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(WIRE_MAX_BYTES);
         let reply = timeout(JOIN_TIMEOUT, client.join(request)).await;

@@ -41,6 +41,7 @@ mod mirrors;
 mod name_check;
 pub mod node;
 mod node_removal;
+mod own_address;
 pub mod peers;
 mod quotas;
 mod raft;
@@ -74,7 +75,6 @@ pub use raft::{decode_raft_message, raft_messages};
 pub use spares::leader::use_spares;
 
 use crate::brick::host::Host;
-use crate::manager::join::Wish;
 use crate::manager::raft::ManagerThread;
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult, VolumeInfo, option_values};
@@ -105,7 +105,6 @@ pub struct Manager {
     thread: Arc<ManagerThread>,
     /// As what this node would join another cluster.
     role: NodeRole,
-    addresses: Vec<String>,
     /// Held while a create looks at disks and makes bricks, so that two do not take the same directory.
     creating: Mutex<()>,
     heals: heal::Jobs,
@@ -119,7 +118,7 @@ pub struct Manager {
 
 impl Manager {
     /// A manager whose bricks are not served yet: see `serve_bricks`.
-    pub fn start(opened: &Opened, host: Arc<Host>, role: NodeRole, addresses: Vec<String>) -> Arc<Manager> {
+    pub fn start(opened: &Opened, host: Arc<Host>, role: NodeRole) -> Arc<Manager> {
         let (node, records, thread) = (opened.node.clone(), opened.records.clone(), opened.thread.clone());
         let bricks = Bricks::new(host);
         let creating = Mutex::new(());
@@ -132,7 +131,6 @@ impl Manager {
             records,
             thread,
             role,
-            addresses,
             creating,
             heals,
             prechecks: Default::default(),
@@ -305,7 +303,9 @@ impl Manager {
             AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::InspectHosts {} => {
                 bail!("not a change")
             }
-            AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => bail!("not a change"),
+            AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } | AdminCall::PeerAdvertise { .. } => {
+                bail!("not a change")
+            }
             AdminCall::PeerCanStop { .. } => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
             AdminCall::RotateCaStart { force } => ca_rotation::start_command(&self.node, force)?,
@@ -439,12 +439,16 @@ impl Manager {
             AdminCall::PeerCanStop { node } => AdminResult::CanStop(stopping::check::run(self, node.as_deref())?),
             AdminCall::Spare { .. } => spares::report(self)?,
             AdminCall::PeerList {} => AdminResult::Peers(reports::peer_list(&self.node)?),
+            AdminCall::PeerAdvertise { towards } => {
+                self.block_on(async move { node.advertise_towards(&towards).await })??;
+                AdminResult::Peers(reports::peer_list(&self.node)?)
+            }
             AdminCall::PeerToken { valid_s } => {
                 AdminResult::Token(self.block_on(async move { node.make_token(valid_s, made_by).await })??)
             }
             AdminCall::PeerJoin { address, token } => {
-                let wish = Wish { addresses: self.addresses.clone(), role: self.role };
-                let join = async move { node.join(address.as_deref(), &token.0, wish).await };
+                let role = self.role;
+                let join = async move { node.join(address.as_deref(), &token.0, role).await };
                 AdminResult::Joined(self.block_on(join)??)
             }
         })
@@ -482,7 +486,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
         AdminCall::VolumeSurvey { .. } | AdminCall::VolumeLocate { .. } => true,
         AdminCall::VolumeSync { .. } | AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => true,
-        AdminCall::MountVersions {} => false,
+        AdminCall::MountVersions {} | AdminCall::PeerAdvertise { .. } => false,
         AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::InspectHosts {} => {
             false
         }

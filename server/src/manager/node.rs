@@ -3,6 +3,7 @@
 
 use crate::manager::CommandId;
 use crate::manager::ca_rotation::staging::Staging;
+use crate::manager::own_address::OwnAddresses;
 use crate::manager::peers::look::{Look, StoreLook};
 use crate::manager::peers::{Peers, describe};
 use crate::manager::raft::{Outcome, Proposal, ProposeError, RaftMember};
@@ -65,7 +66,7 @@ pub struct Node {
     /// Its state directory.
     pub state_dir: PathBuf,
     /// Where other nodes reach it.
-    pub addresses: Vec<String>,
+    pub(super) addresses: OwnAddresses,
     /// Its Raft member.
     pub member: RaftMember,
     /// The other nodes.

@@ -156,14 +156,14 @@ pub(super) fn restore(manager: &Manager, id: CommandId, call: &AdminCall) -> any
     let keeps_authority = passphrase.is_some();
     if !is_done && !Restoring::is_under_way(&manager.node.state_dir, id)? {
         manager.node.check_alone()?;
-        if !waits_for.is_empty() && manager.addresses.is_empty() {
+        if !waits_for.is_empty() && manager.node.addresses.get().is_empty() {
             bail!(
                 "other nodes have to join, but this one listens only on its Unix socket: start brickd with \
                  --listen"
             );
         }
         let authority = authority_of(&backup, passphrase.as_ref(), *new_authority)?;
-        let state = restored_state(state, node, manager.addresses.clone(), keeps_authority, now_ms());
+        let state = restored_state(state, node, manager.node.addresses.get(), keeps_authority, now_ms());
         Restoring { state, command: id, node, authority }.store(&manager.node.state_dir)?;
         tracing::info!(made_ms = backup.made_ms, name, "a backup was restored, restarting");
         manager.node.set_rejoined();

@@ -29,6 +29,7 @@ impl Running {
             default_name: name.to_owned(),
             addresses: Vec::new(),
             is_address_guessed: false,
+            free_listener: None,
             connect_from: None,
             protocol: brickfs_common::versions::PEER_VERSIONS,
             certificate_life: Duration::from_secs(3_600),
@@ -38,7 +39,7 @@ impl Running {
         let manager = {
             let ways = opened.ways(runtime.scheduler().runtimes(), &Arc::default());
             let host = Host::new(opened.cluster, opened.node.id, opened.identity_path(), ways, runtime.scheduler());
-            Manager::start(&opened, host, NodeRole::Server, Vec::new())
+            Manager::start(&opened, host, NodeRole::Server)
         };
         Running { dir, opened, manager, runtime }
     }

@@ -112,6 +112,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeRemoveReplicas { name, replica, bricks } => {
             format!("volume remove-brick {name} --replica {replica} {}", bricks.join(" "))
         }
+        AdminCall::PeerAdvertise { .. } => "peer probe: choose this node's address".to_owned(),
         AdminCall::PeerToken { valid_s: Some(valid_s) } => format!("peer token for {valid_s} s"),
         AdminCall::PeerToken { valid_s: None } => "peer token".to_owned(),
         AdminCall::PeerJoin { address, .. } => {

@@ -15,6 +15,7 @@ use crate::manager::ca_rotation::{self, staging::Staging};
 use crate::manager::care;
 use crate::manager::cluster_db::ClusterDb;
 use crate::manager::node::Node;
+use crate::manager::own_address::OwnAddresses;
 use crate::manager::peers::Peers;
 use crate::manager::peers::protocol::check_cluster;
 use crate::manager::raft::{ManagerThread, Opening, RaftMember, Timing, forget_cluster};
@@ -36,7 +37,6 @@ use crate::security::role::{Holder, Role, Serial};
 use crate::security::tls::Credentials;
 use crate::workers::Runtimes;
 use anyhow::{Context as _, bail};
-use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::command::Command;
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::ids::{ClusterId, NodeId};
@@ -88,6 +88,8 @@ pub struct Settings {
     pub addresses: Vec<String>,
     /// `addresses` is only the host name, because no address was configured and there is no default route.
     pub is_address_guessed: bool,
+    /// The listen address, if it is a wildcard and `advertise` is not set. The node may then choose its address.
+    pub free_listener: Option<std::net::SocketAddr>,
     /// The own address of connections to others.
     pub connect_from: Option<std::net::IpAddr>,
     /// How long the certificates last that it signs.
@@ -104,6 +106,7 @@ impl Settings {
             default_name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
             addresses: config.addresses.clone(),
             is_address_guessed: config.is_address_guessed,
+            free_listener: config.free_listener,
             connect_from: config.connect_from,
             certificate_life: config.certificate_life,
             protocol: config.protocol,
@@ -146,11 +149,12 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
         restoring.end(dir, &records)?;
     }
     let authority = Mutex::new(Authority::open(dir)?.map(Arc::new));
+    let recorded = member.state().and_then(|state| Some(state.nodes.get(&own.node)?.addresses.clone()));
     let node = Arc::new(Node {
         id: own.node,
         given_name,
         state_dir: dir.to_owned(),
-        addresses: choose_addresses(settings, member.state().as_deref(), own.node),
+        addresses: OwnAddresses::open(dir, settings, recorded.as_deref()),
         member,
         peers,
         credentials,
@@ -175,18 +179,6 @@ fn first_state(own: Own, name: &str, protocol: Versions) -> ClusterState {
     state.cluster_version = protocol.cluster_version();
     state.nodes.values_mut().for_each(|node| node.supports = protocol.cluster_version());
     state
-}
-
-/// The addresses that this node advertises. A guess does not replace recorded addresses with the same port: the default route
-/// may only be late, and other nodes may be unable to resolve the host name.
-fn choose_addresses(settings: &Settings, state: Option<&ClusterState>, node: NodeId) -> Vec<String> {
-    let port = |addresses: &[String]| addresses.first().and_then(|address| Some(parse_address(address).ok()?.1));
-    match state.and_then(|state| state.nodes.get(&node)) {
-        Some(own) if settings.is_address_guessed && port(&own.addresses) == port(&settings.addresses) => {
-            own.addresses.clone()
-        }
-        _ => settings.addresses.clone(),
-    }
 }
 
 /// Who this node is; new ids at its first start.
@@ -476,8 +468,9 @@ impl Node {
         if let Some(name) = settings.name.as_ref().filter(|name| **name != own.name) {
             return Ok(Some(Command::RenameNode { node, name: name.clone() }));
         }
-        if self.addresses != own.addresses {
-            return Ok(Some(Command::SetAddresses { node, addresses: self.addresses.clone() }));
+        let addresses = self.addresses.get();
+        if addresses != own.addresses {
+            return Ok(Some(Command::SetAddresses { node, addresses }));
         }
         let supports = settings.protocol.cluster_version();
         if own.supports != supports {

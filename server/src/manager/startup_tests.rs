@@ -9,6 +9,7 @@ fn settings(name: Option<&str>) -> Settings {
         default_name: "node-1".to_owned(),
         addresses: Vec::new(),
         is_address_guessed: false,
+        free_listener: None,
         connect_from: None,
         protocol: brickfs_common::versions::PEER_VERSIONS,
         certificate_life: Duration::from_secs(3_600),

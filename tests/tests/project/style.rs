@@ -37,7 +37,7 @@ const EDGES: &[(&str, &str)] = &[
     ("containers", "common client admin"),
     ("csi", "common client admin csi-proto"),
     ("mirror", "common client admin"),
-    ("cli", "common client packaging admin containers csi mirror"),
+    ("cli", "common host client packaging admin containers csi mirror"),
     // What tests see of the product is its programs and its wire.
     ("tests", "common proto csi-proto"),
     ("test-features", "common client containers volume server"),

@@ -11,7 +11,7 @@ tar --numeric-owner -xf "$1" -C "$root"
 # This machine's apt knows the mirror, so it downloads what the image lacks.
 apt-get install -qq --download-only --no-install-recommends -o APT::Sandbox::User=root -o Dir::Cache="$root/packages" \
   -o Dir::Cache::archives="$root/packages" -o Dir::State::status="$root/var/lib/dpkg/status" \
-  attr e2fsprogs erofs-utils make openssh-server sqlite3 xfsprogs
+  acl attr e2fsprogs erofs-utils glusterfs-server iproute2 make openssh-server rsync sqlite3 sudo xfsprogs
 
 unshare --mount --net --pid --fork --root="$root" --mount-proc bash -euo pipefail <<'INSIDE'
 printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d

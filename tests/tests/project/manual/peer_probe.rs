@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 /// Records the arguments and the input of every `ssh`.
 const RECORD_SSH: &str = r#"cat >/usr/local/bin/ssh <<'END' && chmod +x /usr/local/bin/ssh
 #!/bin/sh
+[ "$1" != -G ] || exec /usr/bin/ssh "$@"
 echo "$@" >>/tmp/arguments
 token=$(cat)
 echo "$token" >>/tmp/tokens
@@ -88,5 +89,56 @@ fn each_failing_host_gets_one_line_and_the_others_join() {
         let seen = hosts.on("node1", "cat /tmp/arguments && journalctl -o cat")? + &hosts.on("node2", "journalctl")?;
         ensure!(tokens.lines().count() > 5 && tokens.lines().all(|token| !seen.contains(token)), "a token has leaked");
         Ok(())
+    });
+}
+
+/// Root's key is turned away as on cloud images. `admin` may use sudo, and `guest` needs a password for it.
+const ADD_USERS: &str = r#"for user in admin guest; do useradd -m -p '*' $user && install -d /home/$user/.ssh &&
+  install -m 644 /root/.ssh/authorized_keys /home/$user/.ssh/ || exit; done
+printf 'admin ALL=NOPASSWD: /usr/local/bin/brickctl\nguest ALL=ALL\n' >/etc/sudoers.d/test
+sed -i 's/^/command="echo Log in as admin.; exit 142" /' /root/.ssh/authorized_keys"#;
+/// Every machine has the same address on the network of its default route, as under VirtualBox.
+const ADD_NAT: &str = "ip link add outer up type veth peer name nowhere && ip link set nowhere up && \
+    ip address add 10.0.2.15/24 dev outer && ip route add default dev outer";
+
+fn must_advertise(hosts: &Hosts, expected: &[&str]) -> anyhow::Result<()> {
+    let peers: Vec<Value> = serde_json::from_str(&hosts.on("node1", "brickctl -o json peer list")?)?;
+    let mut found: Vec<String> = peers.iter().map(|peer| peer["addresses"].to_string()).collect();
+    found.sort();
+    let expected: Vec<String> = expected.iter().map(|ip| json!([format!("{ip}:24180")]).to_string()).collect();
+    ensure!(found == expected, "{found:?}");
+    Ok(())
+}
+
+#[test]
+fn a_user_with_sudo_forms_the_cluster_on_the_network_that_is_named() {
+    case(NEEDS, |case| {
+        let nodes = ["node1", "node2", "node3"];
+        let hosts = Hosts::start(&case.in_memory()?, &project_dir(), &nodes)?;
+        for node in nodes {
+            hosts.on(node, &format!("{ADD_NAT} && make install && systemctl start brickd && {ADD_USERS}"))?;
+        }
+        for (host, reason) in [("node2", "Log in as admin."), ("guest@node2", "sudo: a password is required")] {
+            let message = hosts.run("node1", &format!("brickctl peer probe {host}"))?.refused(1)?;
+            ensure!(message.contains(reason), "{message}");
+        }
+        must_advertise(&hosts, &["10.0.2.15"])?;
+
+        hosts.on("node1", "printf 'Host second\\nHostName 10.77.0.2\\n' >>/root/.ssh/config")?;
+        hosts.on("node1", "brickctl peer probe admin@second admin@node3")?;
+        let named = ["10.77.0.1", "10.77.0.2", "10.77.0.3"];
+        must_advertise(&hosts, &named)?;
+        nodes.iter().try_for_each(|node| hosts.on(node, "systemctl restart brickd").map(drop))?;
+        eventually_ok("the cluster is healthy", WITHIN, || hosts.on("node1", "brickctl cluster status --check"))?;
+        hosts.on("node1", "brickctl volume create data --replica 3 --force --start node{1,2,3}:/srv/data")?;
+        must_advertise(&hosts, &named)?;
+
+        // The setting wins over the choice.
+        let configure = r#"echo 'advertise = ["10.77.0.13:24180"]' >/etc/brickfs/brickd.toml"#;
+        hosts
+            .on("node3", &format!("ip address add 10.77.0.13/24 dev lan && {configure} && systemctl restart brickd"))?;
+        eventually_ok("the new address is recorded", WITHIN, || {
+            must_advertise(&hosts, &["10.77.0.13", "10.77.0.1", "10.77.0.2"])
+        })
     });
 }
