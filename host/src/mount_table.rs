@@ -12,6 +12,10 @@ pub const FS_TYPE: &str = "fuse.brickfs";
 pub struct Entry {
     /// `MAJOR:MINOR`. Bind mounts share it with their origin.
     pub device: String,
+    /// The directory of the file system that is mounted.
+    pub root: PathBuf,
+    /// Whether this mount is read-only. Others of the same file system need not be.
+    pub is_read_only: bool,
     /// The mount point.
     pub point: PathBuf,
     /// The file system type.
@@ -25,12 +29,22 @@ pub struct Entry {
 /// All mounts. Of those on one directory, the topmost is last.
 pub fn entries(table: &[u8]) -> impl DoubleEndedIterator<Item = Entry> {
     let text = |field: &[u8]| String::from_utf8_lossy(&unescape(field)).into_owned();
+    let path = |field: &[u8]| PathBuf::from(OsString::from_vec(unescape(field)));
     table.split(|byte| *byte == b'\n').filter_map(move |line| {
         let mut fields = line.split(|byte| *byte == b' ');
-        let (device, point) = (text(fields.nth(2)?), OsString::from_vec(unescape(fields.nth(1)?)).into());
+        let (device, root, point) = (text(fields.nth(2)?), path(fields.next()?), path(fields.next()?));
+        let is_read_only = fields.next()?.starts_with(b"ro");
         let mut fields = fields.skip_while(|field| *field != b"-").skip(1);
         let (fs_type, source) = (text(fields.next()?), text(fields.next()?));
-        Some(Entry { device, point, fs_type, source, options: fields.next().map(text).unwrap_or_default() })
+        Some(Entry {
+            device,
+            root,
+            is_read_only,
+            point,
+            fs_type,
+            source,
+            options: fields.next().map(text).unwrap_or_default(),
+        })
     })
 }
 

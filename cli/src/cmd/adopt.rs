@@ -38,7 +38,8 @@ fn question(args: &Adopt) -> String {
     format!(
         "{} becomes the brick of volume '{}', and must then be changed only through mounts. Its devices, FIFOs and \
          sockets become empty files there. Stop all programs and exports that use it first. For a GlusterFS brick, 'gluster volume heal VOLUME info' must have listed nothing \
-         before the volume was stopped; GlusterFS cannot use this brick again. Continue?",
+         before the volume was stopped; GlusterFS cannot use this brick again, and its options and quotas end (--check names \
+         them). Continue?",
         args.brick, args.name
     )
 }
@@ -112,7 +113,7 @@ fn describe(args: &Adopt, report: &AdoptionReport) -> String {
 
 fn describe_obstacle(obstacle: &Obstacle) -> String {
     let force = if obstacle.forceable { ", or pass --force" } else { "" };
-    let mut text = format!("- {}{force}\n", obstacle.problem);
+    let mut text = format!("- {}{force}\n", crate::manual::locate_pages(&obstacle.problem));
     text.extend(obstacle.examples.iter().map(|example| format!("    {example}\n")));
     let more = obstacle.count.saturating_sub(obstacle.examples.len() as u64);
     if more > 0 {

@@ -1,10 +1,11 @@
 //! Walks a tree, and finds the objects that cannot be adopted. It changes nothing, not even access times.
 
 use super::convert::REPLACEMENT;
-use super::findings::{Findings, Problem};
+use super::findings::{EXAMPLES_MAX, Findings, Problem};
 use super::links::MissingNames;
 use super::tree::{Object, entries};
-use super::{Adoption, Progress, glusterfs};
+use super::users::OpenFiles;
+use super::{Adoption, Progress, glusterfs, shards};
 use crate::format::DOT_DIR;
 use crate::fs::{self, File};
 use crate::posix::handle_path;
@@ -61,11 +62,20 @@ struct Checker<'a> {
     findings: &'a mut Findings,
     progress: &'a Progress,
     missing: MissingNames,
+    open_files: OpenFiles,
+    /// The number of directories with a quota of GlusterFS, and the first of them.
+    quotas: (u64, Vec<String>),
     census: Census,
 }
 
 /// Checks every object.
-pub fn walk(adoption: &Adoption, root: &Object<'_>, findings: &mut Findings, progress: &Progress) -> Result<Census> {
+pub fn walk(
+    adoption: &Adoption,
+    root: &Object<'_>,
+    open_files: OpenFiles,
+    findings: &mut Findings,
+    progress: &Progress,
+) -> Result<Census> {
     let stat = fs::fstatfs(&adoption.root)?;
     let mut checker = Checker {
         adoption,
@@ -75,9 +85,17 @@ pub fn walk(adoption: &Adoption, root: &Object<'_>, findings: &mut Findings, pro
         findings,
         progress,
         missing: MissingNames::default(),
+        open_files,
+        quotas: (0, Vec::new()),
         census: Census::default(),
     };
     checker.check(root, 0)?;
+    if let (count @ 1.., dirs) = &checker.quotas {
+        let dirs = dirs.join(", ");
+        checker
+            .findings
+            .note(&format!("the quotas of these directories are not carried over ({count} in all): {dirs}"));
+    }
     if checker.missing.has_overflowed() {
         checker.findings.add(Problem::TooManyLinks);
     } else if !checker.missing.is_empty() {
@@ -98,10 +116,14 @@ impl Checker<'_> {
     }
 
     /// Fragments, shards and link files are incomplete wherever they are. The hash ranges of a volume that has shrunk are stale.
-    fn applies(&self, problem: Problem) -> bool {
+    fn applies(&self, problem: Problem, object: &Object<'_>) -> bool {
+        let volume = self.adoption.volume;
         match problem {
-            Problem::Distributed => self.adoption.mark.glusterfs && !self.adoption.has_one_set,
-            Problem::PendingHeal => self.adoption.mark.glusterfs,
+            Problem::Distributed => self.adoption.mark.glusterfs && !volume.is_some_and(|it| it.has_one_set),
+            Problem::Sharded => {
+                !shards::is_whole(object, volume.is_some_and(|it| it.is_sharding_off), self.adoption.is_resumed)
+            }
+            Problem::PendingHeal | Problem::WriteProtected => self.adoption.mark.glusterfs,
             _ => true,
         }
     }
@@ -120,6 +142,7 @@ impl Checker<'_> {
             self.add(Problem::NestedMount, object);
             return Ok(());
         }
+        self.open_files.report_users(object.stat.stx_ino, self.findings);
         let reserved = [RESTORE_PREFIX.as_bytes(), b".brickfs-next-"];
         if depth == 1 && (object.name == DOT_DIR.as_bytes() || reserved.iter().any(|it| object.name.starts_with(it))) {
             self.add(Problem::ReservedName, object);
@@ -140,14 +163,19 @@ impl Checker<'_> {
         let is_glusterfs = self.adoption.mark.glusterfs;
         let (mut names_bytes, mut values_bytes, mut ext4_bytes) = (0, 0, 0);
         let (mut record, mut problems) = (None, std::collections::BTreeSet::new());
-        for name in object.xattr_names()?.iter().filter(|name| !is_private(name)) {
+        let names = object.xattr_names()?;
+        if names.iter().any(|name| glusterfs::is_quota_limit(name)) {
+            self.quotas.0 += 1;
+            self.quotas.1.extend((self.quotas.1.len() < EXAMPLES_MAX).then(|| object.shown()));
+        }
+        for name in names.iter().filter(|name| !is_private(name)) {
             let Some(value) = object.xattr(name)? else { continue };
             if name.starts_with(RESERVED_XATTR_PREFIX) && !self.adoption.is_resumed {
                 problems.insert(Problem::ForeignRecords);
             } else if name == META_XATTR.as_bytes() {
                 record = Meta::decode(&value).ok();
             }
-            problems.extend(glusterfs::problem_of(name, &value).filter(|problem| self.applies(*problem)));
+            problems.extend(glusterfs::problem_of(name, &value).filter(|problem| self.applies(*problem, object)));
             if !(name.starts_with(RESERVED_XATTR_PREFIX) || is_glusterfs && glusterfs::is_own_xattr(name)) {
                 names_bytes += name.len() + 1;
                 values_bytes += value.len();

@@ -4,7 +4,7 @@ use brickfs_common::cluster::adoption::Obstacle;
 use std::collections::BTreeMap;
 
 /// The examples that are kept for each kind of obstacle.
-const EXAMPLES_MAX: usize = 10;
+pub const EXAMPLES_MAX: usize = 10;
 
 /// A kind of obstacle. They are reported in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -34,9 +34,11 @@ pub enum Problem {
     UnsafeFileSystem,
     NoBigtime,
     InUse,
+    BindMounted,
     Exported,
     GlusterStarted,
     GlusterUnknown,
+    WriteProtected,
     PendingHeal,
     KnownBad,
     GlusterExtraLink,
@@ -71,12 +73,15 @@ impl Problem {
             Problem::InsideBrick => "It is inside a GlusterFS brick or an unfinished adoption: adopt that directory",
             Problem::GlusterRuns => "GlusterFS is serving it: run 'gluster volume stop'",
             Problem::Distributed => {
-                "Its GlusterFS volume is distributed, so it has only some of the files: copy through a mount instead"
+                "Its GlusterFS volume is distributed, so it has only some of the files: copy through a mount instead, as \
+                 docs/migration.md describes"
             }
             Problem::Dispersed => {
                 "Its GlusterFS volume is dispersed, so it has only fragments: copy through a mount instead"
             }
-            Problem::Sharded => "GlusterFS has split these files into shards: copy through a mount instead",
+            Problem::Sharded => {
+                "GlusterFS has split these files into shards: copy through a mount instead, as docs/migration.md describes"
+            }
             Problem::Arbiter => "It seems to be a GlusterFS arbiter, whose files are empty: adopt a data brick",
             Problem::NestedMount => "These are mount points or btrfs subvolumes: unmount them, or move them out",
             Problem::NestedBrick => {
@@ -108,6 +113,14 @@ impl Problem {
             }
             Problem::InUse => {
                 "Programs have files open in it or work in it, and their later writes would count as damage: stop them"
+            }
+            Problem::BindMounted => {
+                "It is also mounted at these places, and writes there would count as damage: stop the containers, or \
+                 unmount it there"
+            }
+            Problem::WriteProtected => {
+                "GlusterFS protects files from changes and deletion (WORM and retention), which BrickFS does not: keep \
+                 these files on GlusterFS"
             }
             Problem::Exported => "The NFS server exports it: remove these exports, and run 'exportfs -r'",
             Problem::GlusterStarted => {
@@ -162,6 +175,10 @@ impl Findings {
         if examples.len() < EXAMPLES_MAX {
             examples.push(example());
         }
+    }
+
+    pub fn has(&self, problem: Problem) -> bool {
+        self.problems.contains_key(&problem)
     }
 
     /// Records something that is no obstacle.

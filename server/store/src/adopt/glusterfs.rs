@@ -1,6 +1,8 @@
 //! What GlusterFS keeps on a brick and in glusterd's directory, as far as an adoption has to know it.
 
 use super::findings::{Findings, Problem};
+use super::gluster_options::{self, is_off};
+use super::shards;
 use super::tree::Object;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::Gfid;
@@ -30,6 +32,7 @@ pub struct Volume {
     /// Its mounts have shown the times from an attribute, instead of those of the brick's files.
     pub has_mdata: bool,
     pub may_have_arbiters: bool,
+    pub is_sharding_off: bool,
 }
 
 /// The times that GlusterFS shows for an object.
@@ -59,7 +62,13 @@ pub fn check_volume(
     findings.note("only other replicas know whether this brick is stale, and they are the only way back to GlusterFS");
     let Some((dir, info)) = id.and_then(find_volume) else {
         findings.add(Problem::GlusterUnknown);
-        return Ok(Some(Volume { id, has_mdata: true, may_have_arbiters: true, has_one_set: false }));
+        return Ok(Some(Volume {
+            id,
+            has_mdata: true,
+            may_have_arbiters: true,
+            has_one_set: false,
+            is_sharding_off: false,
+        }));
     };
     let number = |key: &str| info.get(key).and_then(|value| value.parse::<u32>().ok()).unwrap_or(0);
     if number("status") == 1 {
@@ -78,9 +87,10 @@ pub fn check_volume(
     {
         findings.add(Problem::Arbiter);
     }
-    let is_off = |value: &String| ["off", "no", "false", "disable", "0"].contains(&value.to_lowercase().as_str());
-    let has_mdata = !info.get("features.ctime").is_some_and(is_off);
-    Ok(Some(Volume { id, has_mdata, may_have_arbiters, has_one_set }))
+    gluster_options::report(&info, findings);
+    let has_mdata = !info.get("features.ctime").is_some_and(|value| is_off(value));
+    let is_sharding_off = info.get("features.shard").is_none_or(|value| is_off(value));
+    Ok(Some(Volume { id, has_mdata, may_have_arbiters, has_one_set, is_sharding_off }))
 }
 
 /// The keys and values in one of glusterd's files; none if it cannot be read.
@@ -112,11 +122,17 @@ pub fn problem_of(name: &[u8], value: &[u8]) -> Option<Problem> {
         b"trusted.glusterfs.dht" if !value.ends_with(&WHOLE_RANGE) => Some(Problem::Distributed),
         b"trusted.glusterfs.dht.linkto" => Some(Problem::LinkFile),
         b"trusted.bit-rot.bad-file" => Some(Problem::KnownBad),
+        b"trusted.reten_state" => Some(Problem::WriteProtected),
         _ if name.starts_with(b"trusted.ec.") => Some(Problem::Dispersed),
         _ if name.starts_with(b"trusted.glusterfs.shard.") => Some(Problem::Sharded),
         _ if name.starts_with(b"trusted.afr.") && value.iter().any(|byte| *byte != 0) => Some(Problem::PendingHeal),
         _ => None,
     }
+}
+
+/// Whether a directory with this attribute has a quota.
+pub fn is_quota_limit(name: &[u8]) -> bool {
+    name.starts_with(b"trusted.glusterfs.quota.limit-")
 }
 
 /// Whether an adoption removes this attribute.
@@ -145,9 +161,10 @@ pub fn times_of(object: &Object<'_>) -> Result<Option<Times>> {
     Ok(times())
 }
 
-/// Makes GlusterFS refuse the brick, and removes its empty parking directories.
+/// Makes GlusterFS refuse the brick, and removes its empty directories for shards and parked directories.
 pub fn lock_out(path: &Path, root: &Object<'_>) -> std::io::Result<()> {
     root.set_xattr(VOLUME_ID_XATTR, ADOPTED_ID)?;
+    shards::remove_empty_dir(path, root)?;
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
         if entry.file_name().as_bytes().starts_with(PARKING_PREFIX)

@@ -11,10 +11,12 @@
 mod check;
 mod convert;
 mod findings;
+mod gluster_options;
 mod glusterfs;
 mod links;
 mod names;
 mod progress;
+mod shards;
 mod site;
 mod space;
 mod tree;
@@ -33,6 +35,7 @@ use serde::{Deserialize, Serialize};
 pub use site::is_glusterfs_brick;
 use std::path::{Path, PathBuf};
 use tree::Object;
+use users::OpenFiles;
 
 /// The stack that a thread needs for the deepest tree.
 pub const STACK_BYTES: usize = 32 << 20;
@@ -55,8 +58,8 @@ pub struct Adoption {
     root: File,
     mark: Mark,
     is_resumed: bool,
-    /// glusterd says that the brick's volume has one replica set.
-    has_one_set: bool,
+    /// What glusterd says about the brick's volume.
+    volume: Option<glusterfs::Volume>,
 }
 
 /// Whether a brick has been opened for serving since it was created.
@@ -74,14 +77,14 @@ impl Adoption {
         progress: &Progress,
     ) -> anyhow::Result<Option<Adoption>> {
         let mut findings = Findings::default();
-        users::check(path, &mut findings);
+        let open_files = users::check(path, &mut findings);
         let root = File::open_with(path, OFlags::DIRECTORY | OFlags::NOFOLLOW).context("cannot open the directory")?;
         rustix::fs::flock(root.as_linux()?, FlockOperation::NonBlockingLockExclusive)
             .context("another program or adoption has locked the directory")?;
         let mut adoption =
-            Adoption { path: path.to_owned(), root, mark: Mark::default(), is_resumed: false, has_one_set: false };
+            Adoption { path: path.to_owned(), root, mark: Mark::default(), is_resumed: false, volume: None };
         if site::check(path, &adoption.root, &mut findings)? {
-            adoption.check_contents(is_abandoned, &mut findings, progress)?;
+            adoption.check_contents(is_abandoned, open_files, &mut findings, progress)?;
         }
         let (obstacles, notes) = findings.into_report(force);
         let is_clear = obstacles.is_empty();
@@ -92,6 +95,7 @@ impl Adoption {
     fn check_contents(
         &mut self,
         is_abandoned: bool,
+        open_files: OpenFiles,
         findings: &mut Findings,
         progress: &Progress,
     ) -> anyhow::Result<()> {
@@ -106,9 +110,12 @@ impl Adoption {
         let volume = glusterfs::check_volume(&self.path, &root, stored.and_then(|mark| mark.volume), findings)?;
         let found = volume.map(|volume| Mark { glusterfs: true, has_mdata: volume.has_mdata, volume: volume.id });
         self.mark = stored.filter(|mark| mark.glusterfs).or(found).unwrap_or_default();
-        self.has_one_set = volume.is_some_and(|volume| volume.has_one_set);
+        self.volume = volume;
         progress.with(|report| (report.glusterfs, report.resumed) = (self.mark.glusterfs, self.is_resumed));
-        let census = check::walk(self, &root, findings, progress)?;
+        let census = check::walk(self, &root, open_files, findings, progress)?;
+        if !findings.has(Problem::Sharded) {
+            shards::note_leftovers(&self.path, &root, findings);
+        }
         if volume.is_some_and(|volume| volume.may_have_arbiters) && census.has_only_empty_files() {
             findings.add(Problem::Arbiter);
         }

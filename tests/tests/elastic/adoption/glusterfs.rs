@@ -109,6 +109,74 @@ fn glusterfs_bricks_without_all_the_data_are_refused() {
 }
 
 #[test]
+fn a_sharded_volume_is_adopted_only_if_its_files_are_whole() {
+    case(&[NEEDS, GLUSTERFS].concat(), |case| {
+        let bench = Bench::new(case, Kind::Xfs, 1)?;
+        // Extending a file changes only the size in its attribute.
+        let volumes = r#"holed() { echo data >"$1/file"; truncate -s 1M "$1/file"; }
+            whole() { head -c 4M /dev/urandom >"$1/full"; head -c 9M /dev/urandom >"$1/cut"; truncate -s 10 "$1/cut"
+                mkdir "$1/dir"; touch "$1/dir/empty"; ln "$1/full" "$1/dir/link"; }
+            for volume in holed whole; do
+                g volume create $volume "$at/$volume" force
+                g volume set $volume features.shard on features.shard-block-size 4MB
+                start $volume; on_mount $volume $volume
+            done
+            on_mount whole "$here/census.sh"; g volume stop whole; g volume stop holed"#;
+        let before = glusterfs(&bench, volumes)?;
+        must_refuse(&bench, &bench.disk.path().join("holed"), &["--force"], &["shards"])?;
+        let brick = bench.disk.path().join("whole");
+        std::fs::write(brick.join(".shard/left.1"), "left")?;
+        ensure!(bench.adopt(&brick, &["--check"])?.ok()?.contains("the files in .shard belong to no file"));
+        std::fs::remove_file(brick.join(".shard/left.1"))?;
+        bench.adopt(&brick, &[])?.ok()?;
+        bench.volume(&["start"])?.ok()?;
+        bench.must_serve(&before)
+    });
+}
+
+#[test]
+fn the_protections_of_glusterfs_that_end_are_named() {
+    case(&[NEEDS, GLUSTERFS].concat(), |case| {
+        let bench = Bench::new(case, Kind::Xfs, 1)?;
+        let volume = r#"g volume create old "$at/g0" force
+            g volume set old features.worm-file-level on server.root-squash off cluster.min-free-disk 7%
+            start old; retain() { mkdir "$1/limited"; echo record >"$1/record"; chmod 444 "$1/record"; }; on_mount old retain
+            limit() { setfattr -n trusted.glusterfs.quota.limit-set -v 0x0000000000100000ffffffffffffffff "$1/limited"; }
+            on_mount old limit; g volume stop old; g volume set old auth.allow 192.0.2.9"#;
+        glusterfs(&bench, volume)?;
+        let brick = bench.disk.path().join("g0");
+        must_refuse(&bench, &brick, &[], &["WORM and retention"])?;
+        let said = bench.adopt(&brick, &["--force"])?.ok()?;
+        for text in [
+            "(2 in all): features.worm-file-level=on, ./record",
+            "auth.allow=192.0.2.9 is not carried over: give each client a bundle",
+            "are not carried over: cluster.min-free-disk=7%, server.root-squash=off.",
+            "are not carried over (1 in all): ./limited",
+        ] {
+            ensure!(said.contains(text), "'{text}' is missing: {said}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn a_glusterfs_volume_with_an_arbiter_continues_with_its_other_data_brick() {
+    case(&[NEEDS, GLUSTERFS].concat(), |case| {
+        let bench = Bench::new(case, Kind::Xfs, 1)?;
+        let volume = r#"g volume create old replica 3 arbiter 1 "$at"/g{0,1,2} force; start old
+            write() { echo kept >"$1/file"; sync "$1/file"; }; on_mount old write
+            is_healed() { [ "$(gluster volume heal old info | grep -c 'entries: 0')" = 3 ]; }
+            wait_for is_healed; g volume stop old"#;
+        glusterfs(&bench, volume)?;
+        bench.adopt(&bench.disk.path().join("g0"), &[])?.ok()?;
+        let way_back = r#"g volume remove-brick old replica 1 "$at"/g{0,2} force; start old
+            show() { cat "$1/file"; }; on_mount old show"#;
+        ensure!(glusterfs(&bench, way_back)? == "kept\n");
+        Ok(())
+    });
+}
+
+#[test]
 fn soak_the_adoption_of_a_glusterfs_brick_resumes_after_a_power_loss_before_any_call() {
     long_case(&[NEEDS, GLUSTERFS].concat(), None, Duration::from_secs(1800), |case| {
         let mut bench = Bench::new(case, Kind::Xfs, 1)?;

@@ -6,7 +6,9 @@ use brickfs_tests::case::case;
 use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::run::{program, shell};
 use std::fs::File;
+use std::io::{BufRead as _, BufReader};
 use std::path::Path;
+use std::process::{Command, Stdio};
 
 /// `--check` and the adoption must both list exactly these problems, and leave even the ctimes as they are.
 pub fn must_refuse(bench: &Bench, tree: &Path, args: &[&str], problems: &[&str]) -> anyhow::Result<()> {
@@ -94,5 +96,31 @@ fn a_full_disk_is_refused_and_a_forced_adoption_leaves_the_tree_as_it_was() {
         let without_root =
             |text: &str| text.lines().filter(|line| !line.starts_with(". ")).collect::<Vec<_>>().join("\n");
         must_equal(&without_root(&before), &without_root(&census(bench.mount()?.path())?))
+    });
+}
+
+#[test]
+fn a_container_that_has_the_directory_is_an_obstacle() {
+    case(NEEDS, |case| {
+        let bench = Bench::new(case, Kind::Xfs, 1)?;
+        let (tree, inside) = (bench.filled("tree")?, bench.dir.join("inside"));
+        std::fs::create_dir(&inside)?;
+        for (commands, problems) in [
+            (r#"exec 3<>"$2/data""#, &["files open", "also mounted"][..]),
+            (r#"exec 3<>"$2/data"; umount -l "$2""#, &["files open"]),
+            ("true", &["also mounted"]),
+        ] {
+            // It ends when its input closes.
+            let script = format!(r#"mount --bind "$1/odd" "$2"; {commands}; echo ready; exec cat"#);
+            let mut command = Command::new("unshare");
+            command.args(["--mount", "sh", "-ec", &script, "sh"]).args([&tree, &inside]);
+            let mut container = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
+            BufReader::new(container.stdout.take().context("no output")?).read_line(&mut String::new())?;
+            let refused = must_refuse(&bench, &tree, &[], problems);
+            container.wait()?;
+            refused.context(commands)?;
+        }
+        let _neighbour = File::create(bench.disk.path().join("neighbour"))?;
+        bench.adopt(&tree, &[])?.ok().map(drop)
     });
 }
