@@ -326,7 +326,7 @@ soak: root system-tools
 lifetime: root tools
 	@SOAK=1 LIFETIME_SECONDS=$(LIFETIME_SECONDS) AREA=elastic TEST=random_operator_events tests/run.sh --no-capture
 
-# The example is built too, which shows that it uses only that release's API. Its list of types needs 0.3.0.
+# The example is built too, which shows that it uses only that release's API. Its lists of types need 0.3.0 and 0.4.0.
 target/releases/%/bin:
 	@git cat-file -e $* 2>/dev/null || \
 	  { echo "commit $* is missing: use a clone with the full history (git fetch --unshallow)" >&2; exit 1; }
@@ -335,6 +335,7 @@ target/releases/%/bin:
 	rm -rf $(@D)/source/client/examples
 	cp -r client/examples $(@D)/source/client/
 	git merge-base --is-ancestor 83c2627 $* || : >$(@D)/source/client/examples/released_api/types.rs
+	git merge-base --is-ancestor a2e22de7 $* || : >$(@D)/source/client/examples/released_api/types_0_4.rs
 	cd $(@D)/source && CARGO_INCREMENTAL=0 $(CARGO) build --locked --target-dir target --workspace $(NOT_TESTED) \
 	  --bins --example released_api
 	cp $(addprefix $(@D)/source/target/debug/,$(BINARIES)) $@.new/
@@ -365,7 +366,9 @@ kubernetes-test: root $(TOOLS)/kubernetes $(if $(INSTALL_FROM),,build-optimised)
 	tests/kubernetes/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/kubernetes target/kubernetes/image.tar target/kubernetes/logs
 
 image: $(if $(INSTALL_FROM),,release)
-	deploy/kubernetes/image.sh "$(IMAGE)" "$(IMAGE_ARCHIVE)" $(foreach binary,brickctl brickfs,"$(or $(INSTALL_FROM),target/release)/$(binary)")
+	set -e; notices="$$(mktemp)"; trap 'rm -f "$$notices"' EXIT; packaging/notices.sh >"$$notices"; \
+	NOTICES="$$notices" deploy/kubernetes/image.sh "$(IMAGE)" "$(IMAGE_ARCHIVE)" \
+	  $(foreach binary,brickctl brickfs,"$(or $(INSTALL_FROM),target/release)/$(binary)")
 
 # Sets the shell variable 'work' to a temporary directory, and 'stage' to its subdirectory with the programs and the
 # generated files of the packages.
@@ -377,6 +380,7 @@ for binary in $(BINARIES); do \
   "$(or $(INSTALL_FROM),target/release)/$$binary" --write-manual "$$stage/share"; \
 done; \
 gzip -9nr "$$stage/share/man"; \
+packaging/notices.sh >"$$stage/THIRD-PARTY-NOTICES"; \
 for unit in $(UNITS); do sed 's|@BINDIR@|/usr/bin|' deploy/systemd/$$unit > "$$stage/$$unit"; done; \
 for file in deploy/lxc/*.conf; do sed 's|/usr/local/share/|/usr/share/|' "$$file" > "$$stage/lxc/$${file##*/}"; done
 endef

@@ -68,7 +68,7 @@ for directory in export grafana prometheus; do
     install -D -m 0644 -t "$share/brickfs/$directory" deploy/$directory/*
 done
 for package in server client cli; do
-    install -D -m 0644 -t "$share/licenses/brickfs-$package" LICENSE-*
+    install -D -m 0644 -t "$share/licenses/brickfs-$package" LICENSE-* "%{stage}/THIRD-PARTY-NOTICES"
 done
 # The manual keeps the layout of the source tree, so that its links work.
 install -D -m 0644 -t "$share/doc/brickfs" *.md

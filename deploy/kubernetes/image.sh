@@ -1,7 +1,7 @@
 #!/bin/sh
 # Builds a container image from programs of this machine and the libraries that they need. It takes no base image, no
 # container engine and no root. The result is an archive for 'docker load', 'podman load', 'skopeo copy' or 'ctr import'.
-# The first program is the image's default command.
+# The first program is the image's default command. $NOTICES names a file with the licences of the crates in the programs.
 set -eu
 fail() { echo "image.sh: $*" >&2; exit 2; }
 [ $# -ge 3 ] || fail "usage: image.sh NAME:TAG ARCHIVE PROGRAM..."
@@ -28,6 +28,7 @@ for program; do
 done
 echo 'hosts: files dns' >"$root/etc/nsswitch.conf"
 install -D -m 0644 -t "$root/usr/share/doc/brickfs" "$(dirname "$0")"/../../LICENSE-*
+[ -z "${NOTICES:-}" ] || install -m 0644 "$NOTICES" "$root/usr/share/doc/brickfs/THIRD-PARTY-NOTICES"
 for notice in /usr/share/doc/libc6/copyright /usr/share/doc/libgcc-s1/copyright; do
   [ ! -e "$notice" ] || install -D -m 0644 "$notice" "$root$notice"
 done

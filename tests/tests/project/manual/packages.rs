@@ -58,6 +58,29 @@ fn check_manual_and_monitoring(hosts: &Hosts, site: &Path) -> anyhow::Result<()>
     Ok(())
 }
 
+/// The crates include some of each program, and one that comes without a licence file.
+fn check_notices(notices: &str) -> anyhow::Result<()> {
+    for name in ["sled", "fuser", "clap", "ring", "xxhash-rust", "tonic-prost"] {
+        let count = notices.lines().filter(|line| line.starts_with(&format!("{name} ")) && line.contains(": ")).count();
+        ensure!(count >= 2, "{name} is not both in the list and above a text");
+    }
+    for text in ["Boost Software License", "Tokio Contributors", "LICENSE-BoringSSL"] {
+        ensure!(notices.contains(text), "the notices lack '{text}'");
+    }
+    ensure!(!notices.contains("proptest"), "the notices have a crate that only tests use");
+    Ok(())
+}
+
+#[test]
+fn the_image_has_the_licence_notices() {
+    case(&[], |case| {
+        let archive = case.in_memory()?.join("image.tar");
+        run(make_command().arg("image").arg(format!("IMAGE_ARCHIVE={}", archive.display())))?.ok()?;
+        let read = r#"tar -xOf "$1" layer.tar | tar -xO ./usr/share/doc/brickfs/THIRD-PARTY-NOTICES"#;
+        check_notices(&shell(read, &[&archive])?.ok()?)
+    });
+}
+
 fn check_files(hosts: &Hosts) -> anyhow::Result<()> {
     hosts.on("node1", "! systemctl is-active brickd && test ! -e /var/lib/brickfs")?;
     let conffiles = hosts.on("node1", "dpkg-query --show --showformat '${Conffiles}' brickfs-server brickfs-client")?;
@@ -70,6 +93,9 @@ fn check_files(hosts: &Hosts) -> anyhow::Result<()> {
     {
         let roff = hosts.on("node1", &format!("zcat /usr/share/man/man8/{page}.8.gz"))?;
         ensure!(roff.contains(text), "{page} lacks {text}: {roff}");
+    }
+    for package in ALL_PACKAGES.split(' ') {
+        check_notices(&hosts.on("node1", &format!("cat /usr/share/doc/{package}/THIRD-PARTY-NOTICES"))?)?;
     }
     let complete = ". /usr/share/bash-completion/completions/brickctl && COMP_WORDS=(brickctl volume crea) COMP_CWORD=2 && \
         _brickctl brickctl crea volume && echo ${COMPREPLY[*]}";

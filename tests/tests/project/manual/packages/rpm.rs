@@ -47,7 +47,8 @@ fn query(site: &Path, name: &str, format: &str) -> anyhow::Result<String> {
 fn compare_files(site: &Path, name: &str) -> anyhow::Result<()> {
     let unpack = "mkdir $2.deb $2.rpm && dpkg-deb --extract $deb $2.deb && \
         rpm2archive --nocompression - <$rpm >$2.tar && tar -xpf $2.tar -C $2.rpm && \
-        rm $2.deb/usr/share/doc/$2/copyright && rm -r $2.rpm/usr/share/licenses/$2 && \
+        cmp $2.deb/usr/share/doc/$2/THIRD-PARTY-NOTICES $2.rpm/usr/share/licenses/$2/THIRD-PARTY-NOTICES && \
+        rm $2.deb/usr/share/doc/$2/THIRD-PARTY-NOTICES $2.deb/usr/share/doc/$2/copyright && rm -r $2.rpm/usr/share/licenses/$2 && \
         mv $2.rpm/usr/share/zsh/site-functions $2.rpm/usr/share/zsh/vendor-completions";
     with_package(site, name, unpack)?;
     let list = |format: &str| {
