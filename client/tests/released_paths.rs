@@ -11,7 +11,7 @@ use brickfs_client::host_facts::{gather as _, kernel_release as _};
 use brickfs_client::lent::{Borrowed as _, Lender as _, Slot as _};
 use brickfs_client::log_filter::{BadLogLevel as _, normalize as _};
 use brickfs_client::open_files::{for_caches as _, prepare as _};
-use brickfs_client::page_cache::{read as _, start_writeback as _};
+use brickfs_client::page_cache::{finish_range as _, read as _, start_range as _, start_writeback as _};
 use brickfs_client::polling::{Activity as _, CLIENT_QUIET_MAX as _, Watched as _, poll as _};
 use brickfs_client::quiet_socket::{Peer as _, QuietSocket as _};
 use brickfs_client::ring::{Inlet as _, Outlet as _, Spoiled as _};

@@ -2,7 +2,9 @@
 //!
 //! This program is written against release 0.2.0, and must compile unchanged with every later release.
 
+#[macro_use]
 mod types;
+mod types_0_4;
 
 use anyhow::{Context as _, bail};
 use brickfs_client::volume::{Caller, ConnectError, ConnectOptions, Target, Volume};
