@@ -412,6 +412,7 @@ install: $(if $(INSTALL_FROM),,release)
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
 	mkdir -p "$(DESTDIR)/etc/brickfs"
 	for binary in $(BINARIES); do install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
+	install -m 0755 deploy/bin/brickfs-gluster-copy "$(DESTDIR)$(PREFIX)/bin/"
 	for helper in $(HELPERS); do sed 's|^PATH="|&$(PREFIX)/bin:|' deploy/sbin/$$helper > "$(DESTDIR)/sbin/$$helper" && \
 	  chmod 0755 "$(DESTDIR)/sbin/$$helper" || exit 1; done
 	case " $(MOUNT_PATH) " in *" $(PREFIX)/bin "*) ;; *) \
@@ -432,7 +433,7 @@ install: $(if $(INSTALL_FROM),,release)
 
 uninstall:
 	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana" "$(SHARE)/brickfs/export"
-	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
+	for binary in $(BINARIES) brickfs-gluster-copy; do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
 	rm -f $(HELPERS:%="$(DESTDIR)/sbin/%") $(UNITS:%="$(DESTDIR)/etc/systemd/system/%")
 	for file in deploy/lxc/*; do rm -f "$(DESTDIR)$(LXC_FILES)/$${file##*/}"; done

@@ -38,7 +38,7 @@ umount(8) and /etc/fstab.
 Summary: Distributed, replicated network file system (management)
 Requires: e2fsprogs
 # Not every release of RHEL has erofs-utils. Only container images need it.
-Recommends: erofs-utils, squashfs-tools
+Recommends: erofs-utils, rsync, squashfs-tools
 
 %description cli
 This package has brickctl, which manages BrickFS clusters, volumes and client
@@ -62,6 +62,7 @@ install -D -m 0644 -t "$share/brickfs/lxc" lxc/*.conf
 cd "%{checkout}"
 # mount(8) looks in /sbin, which leads here. Since Fedora 42, /usr/sbin is itself a link to /usr/bin, which rpm follows.
 install -D -m 0755 -t "$root/usr/sbin" deploy/sbin/*
+install -m 0755 -t "$root/usr/bin" deploy/bin/*
 install -D -m 0644 -t "$root/etc/brickfs" deploy/etc/*.toml
 install -D -m 0755 -t "$share/brickfs/lxc" deploy/lxc/*.sh
 for directory in export grafana prometheus; do
@@ -132,6 +133,7 @@ fi
 %license /usr/share/licenses/brickfs-cli
 %doc /usr/share/doc/brickfs
 /usr/bin/brickctl
+/usr/bin/brickfs-gluster-copy
 /usr/lib/systemd/system/brickfs-mirror@.service
 /usr/share/brickfs
 /usr/share/man/man8/brickctl*.8.gz

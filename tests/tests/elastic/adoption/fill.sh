@@ -6,7 +6,8 @@ mkdir -p odd/empty odd/shared
 seq 30000 >odd/data
 ln odd/data data-link
 ln -s odd/data symlink
-ln symlink odd/symlink-link
+# With sharding, GlusterFS itself refuses this link.
+[ -n "${SHARDED:-}" ] || ln symlink odd/symlink-link
 truncate -s 20M odd/sparse
 mkfifo -m 640 odd/fifo
 ln odd/fifo fifo-link

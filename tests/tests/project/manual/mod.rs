@@ -3,6 +3,7 @@
 mod boot;
 mod hosts;
 mod messages;
+mod migration;
 mod mirror;
 mod node_init;
 mod packages;
