@@ -80,7 +80,8 @@ impl Problem {
                 "Its GlusterFS volume is dispersed, so it has only fragments: copy through a mount instead"
             }
             Problem::Sharded => {
-                "GlusterFS has split these files into shards: copy through a mount instead, as docs/migration.md describes"
+                "GlusterFS has split these files into shards, or has not stored their ends: replace those below the shard \
+                 size by 'cp -a --sparse=never' on a mount; with larger ones, follow docs/migration.md"
             }
             Problem::Arbiter => "It seems to be a GlusterFS arbiter, whose files are empty: adopt a data brick",
             Problem::NestedMount => "These are mount points or btrfs subvolumes: unmount them, or move them out",

@@ -89,6 +89,8 @@ struct Mounts {
     path: PathBuf,
     /// The roots and mount points that have been reported, or are no sign of a user. Each namespace has copies of most mounts.
     known: BTreeSet<(PathBuf, PathBuf)>,
+    /// The device and the root of the mount on `/`.
+    system: Option<(String, PathBuf)>,
     namespaces: BTreeSet<PathBuf>,
 }
 
@@ -105,7 +107,8 @@ impl Mounts {
         let is_usual =
             |mount: &Entry| mount.device == own.device && (mount.point == own.point || !mount.root.starts_with(&path));
         let known = mount_table::entries(table).filter(is_usual).map(|mount| (mount.root, mount.point)).collect();
-        Some(Mounts { device: own.device, path, known, namespaces: BTreeSet::new() })
+        let system = mount_table::topmost(table, Path::new("/")).map(|mount| (mount.device, mount.root));
+        Some(Mounts { device: own.device, path, known, system, namespaces: BTreeSet::new() })
     }
 
     /// The mount points in a process's namespace, unless an earlier process had the same one.
@@ -116,11 +119,24 @@ impl Mounts {
 
     fn find(&mut self, table: &[u8]) -> Vec<String> {
         let overlaps = |root: &Path| root.starts_with(&self.path) || self.path.starts_with(root);
-        mount_table::entries(table)
-            .filter(|mount| mount.device == self.device && !mount.is_read_only && overlaps(&mount.root))
-            .filter(|mount| self.known.insert((mount.root.clone(), mount.point.clone())))
-            .map(|mount| one_line(mount.point.as_os_str().as_encoded_bytes()))
-            .collect()
+        // Snaps and monitoring agents have all of the host's mounts below one directory.
+        let is_system =
+            |mount: &Entry| self.system.as_ref().is_some_and(|it| it.0 == mount.device && it.1 == mount.root);
+        let hosts: Vec<PathBuf> = mount_table::entries(table).filter(is_system).map(|mount| mount.point).collect();
+        let mut found = Vec::new();
+        for mount in mount_table::entries(table) {
+            let is_known = |point: &Path| self.known.contains(&(mount.root.clone(), Path::new("/").join(point)));
+            let is_copy = || hosts.iter().any(|host| mount.point.strip_prefix(host).is_ok_and(is_known));
+            if mount.device == self.device
+                && !mount.is_read_only
+                && overlaps(&mount.root)
+                && !is_copy()
+                && self.known.insert((mount.root, mount.point.clone()))
+            {
+                found.push(one_line(mount.point.as_os_str().as_encoded_bytes()));
+            }
+        }
+        found
     }
 }
 
@@ -143,9 +159,13 @@ mod tests {
     fn writable_mounts_of_the_directory_count_but_not_the_copies_of_the_hosts_own() {
         let line = |root: &str, point: &str, mode: &str| format!("1 1 8:1 {root} {point} {mode} - xfs /dev/sda1 rw\n");
         let host = [line("/", "/top", "rw"), line("/vol", "/srv", "rw"), line("/vol/data/a", "/export", "rw")].concat();
+        let system = |point: &str| line("/", point, "rw").replace("8:1", "8:0");
+        let host = system("/") + &host;
         let mut mounts = Mounts::in_table(host.as_bytes(), Path::new("/srv/data")).unwrap();
         assert_eq!(mounts.find(host.as_bytes()), ["/export"]);
         let container = [
+            system("/hostfs"),
+            line("/vol", "/hostfs/srv", "rw"),
             line("/vol", "/parent", "rw"),
             line("/vol/data", "/backup", "ro,noatime"),
             line("/vol/data2", "/neighbour", "rw"),
