@@ -7,9 +7,11 @@ use crate::ssh::{self, Destination, Finished};
 use crate::{Outcome, gluster};
 use anyhow::{Context as _, bail};
 use brickfs_admin::{Door, TOO_NEW, call, unexpected};
+use brickfs_common::cluster::address::parse_address;
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
 use brickfs_common::cluster::report::ClusterReport;
 use brickfs_common::ids::ClusterId;
+use brickfs_host::ip;
 use serde::{Deserialize, Serialize};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -90,15 +92,32 @@ fn probe(global: &Global, door: &Door, destination: &Destination) -> anyhow::Res
     if let Some(node) = member.clone().filter(|node| is_reachable(&before, node)) {
         return Ok(State::AlreadyMember { node, reachable: true });
     }
-    if before.nodes.len() > 1 {
-        return join(door, destination, &before, member);
+    let (named, is_first) = (destination.resolve(), before.nodes.len() == 1);
+    if is_first {
+        advertise_towards(door, named.clone())?;
     }
-    advertise_towards(door, destination.resolve())?;
     let joined = join(door, destination, &before, member);
-    if joined.is_err() {
-        advertise_towards(door, Vec::new())?;
+    match &joined {
+        Ok(State::Joined { node }) if global.output == Format::Text => note_other_network(door, node, &named),
+        // The next probe chooses again, and the join's error matters more.
+        Err(_) if is_first => drop(advertise_towards(door, Vec::new())),
+        _ => {}
     }
     joined
+}
+
+/// Tells the operator if a node that has joined is not reached at the address that was named.
+fn note_other_network(door: &Door, node: &str, named: &[IpAddr]) {
+    let Ok(AdminResult::Peers(peers)) = call(door, &AdminCall::PeerList {}) else { return };
+    let Some(peer) = peers.iter().find(|peer| peer.name == node) else { return };
+    let hosts = peer.addresses.iter().filter_map(|address| parse_address(address).ok());
+    let is_named = hosts.flat_map(|(host, _)| ip::resolve(host)).any(|address| named.contains(&address));
+    if !is_named && named.iter().any(|address| !address.is_loopback()) {
+        eprintln!(
+            "brickctl: note: '{node}' advertises {}, not the address that you named; to change the network, set 'advertise' on every node",
+            peer.addresses.join(", ")
+        );
+    }
 }
 
 /// Lets the first node of a cluster move to the network on which the second one is.

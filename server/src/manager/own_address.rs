@@ -61,6 +61,12 @@ impl OwnAddresses {
         choose_among(&sources, self.free_listener?, &self.default)
     }
 
+    /// The address that the node had in a backup, if this machine still has it. `None` as for `choose`.
+    pub(super) fn choose_again(&self, former: &[String]) -> Option<SocketAddr> {
+        let former = former.iter().filter_map(|address| Some(address.parse::<SocketAddr>().ok()?.ip()));
+        choose_among(&Vec::from_iter(former.filter(|ip| ip::is_own(*ip))), self.free_listener?, &self.default)
+    }
+
     /// What the node advertises with that choice.
     pub(super) fn with(&self, choice: Option<SocketAddr>) -> Vec<String> {
         choice.map_or_else(|| self.default.clone(), |address| vec![address.to_string()])

@@ -163,7 +163,10 @@ pub(super) fn restore(manager: &Manager, id: CommandId, call: &AdminCall) -> any
             );
         }
         let authority = authority_of(&backup, passphrase.as_ref(), *new_authority)?;
-        let state = restored_state(state, node, manager.node.addresses.get(), keeps_authority, now_ms());
+        let addresses = &manager.node.addresses;
+        let choice = state.nodes.get(&node).and_then(|former| addresses.choose_again(&former.addresses));
+        addresses.store(choice)?;
+        let state = restored_state(state, node, addresses.with(choice), keeps_authority, now_ms());
         Restoring { state, command: id, node, authority }.store(&manager.node.state_dir)?;
         tracing::info!(made_ms = backup.made_ms, name, "a backup was restored, restarting");
         manager.node.set_rejoined();

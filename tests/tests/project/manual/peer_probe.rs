@@ -113,9 +113,9 @@ fn must_advertise(hosts: &Hosts, expected: &[&str]) -> anyhow::Result<()> {
 #[test]
 fn a_user_with_sudo_forms_the_cluster_on_the_network_that_is_named() {
     case(NEEDS, |case| {
-        let nodes = ["node1", "node2", "node3"];
-        let hosts = Hosts::start(&case.in_memory()?, &project_dir(), &nodes)?;
-        for node in nodes {
+        let all = ["node1", "node2", "node3", "node4"];
+        let (hosts, nodes) = (Hosts::start(&case.in_memory()?, &project_dir(), &all)?, &all[..3]);
+        for node in all {
             hosts.on(node, &format!("{ADD_NAT} && make install && systemctl start brickd && {ADD_USERS}"))?;
         }
         for (host, reason) in [("node2", "Log in as admin."), ("guest@node2", "sudo: a password is required")] {
@@ -133,12 +133,23 @@ fn a_user_with_sudo_forms_the_cluster_on_the_network_that_is_named() {
         hosts.on("node1", "brickctl volume create data --replica 3 --force --start node{1,2,3}:/srv/data")?;
         must_advertise(&hosts, &named)?;
 
+        hosts.on(
+            "node1",
+            "echo a long passphrase >/root/key && brickctl cluster backup /root/backup --passphrase-file /root/key",
+        )?;
+        for line in ["systemctl stop brickd && rm -r /var/lib/brickfs", "systemctl start brickd"] {
+            nodes.iter().try_for_each(|node| hosts.on(node, line).map(drop))?;
+        }
+        hosts.on("node1", "brickctl -y cluster restore /root/backup --passphrase-file /root/key")?;
+        hosts.on("node1", "brickctl peer probe admin@node2 admin@node3")?;
+        must_advertise(&hosts, &named)?;
+
         // The setting wins over the choice.
-        let configure = r#"echo 'advertise = ["10.77.0.13:24180"]' >/etc/brickfs/brickd.toml"#;
+        let configure = r#"echo 'advertise = ["10.77.0.14:24180"]' >/etc/brickfs/brickd.toml"#;
         hosts
-            .on("node3", &format!("ip address add 10.77.0.13/24 dev lan && {configure} && systemctl restart brickd"))?;
-        eventually_ok("the new address is recorded", WITHIN, || {
-            must_advertise(&hosts, &["10.77.0.13", "10.77.0.1", "10.77.0.2"])
-        })
+            .on("node4", &format!("ip address add 10.77.0.14/24 dev lan && {configure} && systemctl restart brickd"))?;
+        let ran = hosts.run("node1", "brickctl peer probe admin@node4")?;
+        ensure!(ran.code == Some(0) && ran.stderr.contains("'node4' advertises 10.77.0.14:24180, not"), "{ran:?}");
+        Ok(())
     });
 }
