@@ -1,21 +1,26 @@
 //! Today's programs open the clusters in `tests/fixtures`, which earlier releases stored.
 
 use anyhow::{Context as _, ensure};
+use brickfs_csi_proto::v1::controller_client::ControllerClient;
+use brickfs_csi_proto::v1::{CapacityRange, ExpandVolumeRequest};
 use brickfs_tests::at::At as _;
 use brickfs_tests::bricks::{Bricks, settled};
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::{Cluster, VOLUME, brick_argument};
-use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::file_handles::TreeHandles;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::{Nodes, Place, brick_on, free_port};
 use brickfs_tests::quota;
-use brickfs_tests::run::{project_dir, shell};
+use brickfs_tests::run::{program, project_dir, shell};
 use brickfs_tests::scrub::{Scrub, flip};
 use serde_json::{Value, json};
 use std::fs;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+use tonic::transport::Endpoint;
 
 const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Program("getfattr")];
 
@@ -130,6 +135,82 @@ fn a_volume_stored_by_0_3_0_keeps_its_quota_snapshot_and_checksums() {
         restored.unmount().and(cluster.stop_brickd())?;
         move_to_new_bricks(&fixture, &dir, cluster.dir().join("node-1/state"))
     });
+}
+
+#[test]
+fn a_volume_stored_by_0_4_0_keeps_its_checksums_rebalance_mirror_and_claim() {
+    case(NEEDS, |case| {
+        let dir = case.on_disk()?;
+        let fixture = Fixture::unpack("a2e22de7", &dir)?;
+        // Only the stored checksums, which are in split tables, can show this damage.
+        let bricks = ["b1", "b2", "b3"].map(|brick| fixture.link.join(brick));
+        let damaged =
+            bricks.iter().map(|brick| brick.join("many/2/2")).find(|path| path.is_file()).context("many/2/2")?;
+        flip(&damaged, 100)?;
+        let (mut nodes, address) = (Nodes::none(&dir)?, format!("127.0.0.1:{}", free_port()?));
+        nodes
+            .add_at(Place { address, words_before: Vec::new(), args: Vec::new() }, Some(dir.join("p/node-1/state")))?;
+        let ctl = |line: &str| nodes.brickctl(1, &line.split(' ').collect::<Vec<_>>())?.ok();
+        let mount = |source: &str| Mount::start(&nodes.socket(1), &format!("node-1:/{source}"), &dir.join(source), &[]);
+        let live = mount(VOLUME)?;
+        let path = live.path().join("many/2/2");
+        must_fail(fs::read(&path).map(drop), libc::EIO)?;
+        fs::write(&path, content_of(2))?;
+
+        ensure!(ctl("volume rebalance vol status")?.contains("paused"));
+        ctl("volume reset vol job-budget").and(ctl("volume rebalance vol resume"))?;
+        ctl("volume rebalance vol status --watch")?;
+        let plan = nodes.json(1, &["volume", "rebalance", VOLUME, "plan"])?;
+        ensure!(plan["to_move"]["files"] == 0 && plan["sets"][2]["stored"]["files"] != 0, "{plan:#}");
+        fixture.must_list(&live.path().join("tree"), "listing.txt")?;
+        Scrub::new(nodes.socket(1), VOLUME).must_find_nothing()?;
+
+        // The cycle sends only what has changed since the stored one.
+        let cycle =
+            ctl(&format!("-o json mirror run vol localhost:/copy --copy --state-dir {}/mirror", dir.display()))?;
+        let changes = serde_json::from_str::<Value>(&cycle)?["changes"].as_u64();
+        ensure!(changes.is_some_and(|count| (4..20).contains(&count)), "{cycle}");
+        let copy = mount("copy")?;
+        shell(r#"diff -r "$1" "$2""#, &[&live.path(), &copy.path()])?.ok()?;
+        for number in 1..=900 {
+            ensure!(
+                fs::read(copy.path().join(format!("many/{}/{number}", number % 30)))? == content_of(number),
+                "many/{number}"
+            );
+        }
+        check_stored_claim(&nodes, &dir, live.path())?;
+        copy.unmount().and(live.unmount())
+    });
+}
+
+/// What `make.sh` has written to the file with this number.
+fn content_of(number: usize) -> Vec<u8> {
+    format!("{number}\n").bytes().cycle().take(32 << 10).collect()
+}
+
+/// Today's controller finds the claim with its size, and can grow it.
+fn check_stored_claim(nodes: &Nodes, dir: &Path, mount: &Path) -> anyhow::Result<()> {
+    let (claim, bundle, socket) = (mount.join("csi/pvc-1"), dir.join("bundle"), dir.join("csi.sock"));
+    let size = || rustix::fs::statvfs(&claim).map(|space| space.f_blocks * space.f_frsize);
+    ensure!(fs::read_to_string(claim.join("file"))? == "claimed\n" && size()? == 16 << 20);
+    let add =
+        ["client", "add", "driver", "--volume", VOLUME, "--shared", "--manage", "--out", &bundle.to_string_lossy()];
+    nodes.brickctl(1, &add)?.ok()?;
+    let mut command = Command::new(program("brickctl")?);
+    command.args(["csi", "controller", VOLUME, "--driver", "vol.csi.brickfs", "--mount"]).arg(mount);
+    let mut controller = command.arg("--endpoint").arg(&socket).arg("--credentials").arg(&bundle).spawn()?;
+    let expand = async {
+        let capacity_range = Some(CapacityRange { required_bytes: 32 << 20, limit_bytes: 0 });
+        let request =
+            ExpandVolumeRequest { volume_id: "/csi/pvc-1".to_owned(), capacity_range, volume_capability: None };
+        let channel = Endpoint::from_shared(format!("unix://{}", socket.display()))?.connect().await?;
+        anyhow::Ok(ControllerClient::new(channel).controller_expand_volume(request).await?)
+    };
+    let grown = eventually("the controller listens", crate::pool::PATIENCE, || UnixStream::connect(&socket).is_ok())
+        .and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(expand));
+    controller.kill().and(controller.wait())?;
+    grown?;
+    eventually("the claim has its new size", crate::pool::PATIENCE, || size() == Ok(32 << 20))
 }
 
 /// Adds replicas on a second node, and removes the bricks that have the stored images.
