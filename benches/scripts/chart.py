@@ -1,0 +1,54 @@
+"""Draws speed ratios as an SVG bar chart with a logarithmic axis, on which losses and wins have the same scale."""
+
+import math
+from dataclasses import dataclass
+from html import escape
+
+# Sizes are in pixels.
+COLUMN_WIDTH = 450
+ROW_HEIGHT = 15
+LABEL_WIDTH = 135
+# The room for a bar's figure.
+FIGURE_WIDTH = 35
+FASTER, SLOWER = "#2b6cb0", "#dd6b20"
+
+
+@dataclass
+class Panel:
+    title: str
+    ratios: dict[str, float]
+
+
+def text(x: float, y: float, content: str, style: str = "") -> str:
+    return f'<text x="{x:.0f}" y="{y:.0f}"{style}>{escape(content)}</text>'
+
+
+def draw_panel(panel: Panel, left: int, top: int, lowest: float, highest: float) -> list[str]:
+    """The axis reaches from the ratio `lowest` to `highest`."""
+    scale = (COLUMN_WIDTH - LABEL_WIDTH - 2 * FIGURE_WIDTH) / math.log(highest / lowest)
+    one = left + LABEL_WIDTH + FIGURE_WIDTH - scale * math.log(lowest)
+    shapes = [text(left + 10, top, panel.title, ' font-size="13" font-weight="bold"')]
+    for row, (case, ratio) in enumerate(sorted(panel.ratios.items(), key=lambda item: -item[1]), start=1):
+        y, end = top + row * ROW_HEIGHT + 3, one + scale * math.log(ratio)
+        size = f'x="{min(one, end):.1f}" y="{y - 9}" width="{abs(end - one):.1f}" height="11"'
+        figure = f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
+        shapes += [
+            text(left + 10, y, case),
+            f'<rect {size} fill="{SLOWER if ratio < 1 else FASTER}"/>',
+            text(end - 4, y, figure, ' text-anchor="end"') if ratio < 1 else text(end + 4, y, figure),
+        ]
+    return [*shapes, f'<path d="M{one:.1f} {top + 6}v{len(panel.ratios) * ROW_HEIGHT + 2}" stroke="black"/>']
+
+
+def draw(heading: str, columns: list[list[Panel]]) -> str:
+    ratios = [ratio for column in columns for panel in column for ratio in panel.ratios.values()]
+    shapes, height = [text(10, 22, heading, ' font-size="15" font-weight="bold"')], 0
+    for number, column in enumerate(columns):
+        top = 50
+        for panel in column:
+            shapes += draw_panel(panel, number * COLUMN_WIDTH, top, min(0.5, *ratios), max(2, *ratios))
+            top += (len(panel.ratios) + 2) * ROW_HEIGHT
+        height = max(height, top - ROW_HEIGHT)
+    size = f'width="{len(columns) * COLUMN_WIDTH}" height="{height}"'
+    start = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="11">'
+    return "\n".join([start, f'<rect {size} fill="white"/>', *shapes, "</svg>", ""])
