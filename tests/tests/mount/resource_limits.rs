@@ -23,8 +23,6 @@ const MIB: u64 = 1024;
 const KIB_MAX: u64 = 300 * MIB;
 /// What `brickd` may take for its caches, which have their bounds, in KiB.
 const CACHES_KIB: u64 = 120 * MIB;
-/// What a full table of cache leases may take in addition, in KiB: 1.25 times 2^20 entries of 150 bytes.
-const LEASES_KIB: u64 = 188 * MIB;
 /// By default glibc keeps up to 64 MiB of free memory at the top of a thread's heap, depending on the order of allocations.
 /// That does not grow with the number of files, so it must stay out of a figure that is extrapolated to a million.
 const NO_ALLOCATOR_SLACK: &str = "MALLOC_TRIM_THRESHOLD_=131072";
@@ -87,23 +85,17 @@ fn soak_a_million_files_are_walked_and_forgotten() {
             ensure!(knows < 1000, "{knows} inodes are known");
             Ok(knows)
         })?;
-        let (server, forgotten, brickd) = (brickd, Taken::by(pid)?, Taken::by(brickd)?);
+        let (forgotten, brickd) = (Taken::by(pid)?, Taken::by(brickd)?);
         say(&format!("{}: forgotten but {knows}: brickfs {forgotten}, brickd {brickd}", case.name()));
-        ensure!(forgotten.kib < KIB_MAX && brickd.kib < KIB_MAX + LEASES_KIB, "brickfs {forgotten}, brickd {brickd}");
+        ensure!(forgotten.kib < KIB_MAX && brickd.kib < KIB_MAX, "more than {} MiB", KIB_MAX / MIB);
         // The same for a million files, where there are fewer here.
         let grown = |now: u64, before: u64, bounded: u64| now.saturating_sub(before + bounded) * 1_000_000 / files;
         let mount_kib = fresh.kib + grown(forgotten.kib, fresh.kib, 2 * MIB);
+        let brickd_kib = empty.kib + CACHES_KIB + grown(brickd.kib, empty.kib, CACHES_KIB);
         ensure!(mount_kib < KIB_MAX, "brickfs would have {} MiB after a million files", mount_kib / MIB);
+        ensure!(brickd_kib < KIB_MAX, "brickd would have {} MiB with a million files", brickd_kib / MIB);
         ensure!(forgotten.descriptors <= fresh.descriptors + 8, "descriptors: {fresh} before, {forgotten} now");
-        // The leases end with the mounts.
-        mount.unmount().and_then(|()| cluster.remount())?;
-        eventually_ok("brickd returns the memory of the leases", FORGET_TIMEOUT, || {
-            let now = Taken::by(server)?;
-            let brickd_kib = empty.kib + CACHES_KIB + grown(now.kib, empty.kib, CACHES_KIB);
-            ensure!(brickd_kib < KIB_MAX, "brickd would have {} MiB with a million files", brickd_kib / MIB);
-            say(&format!("{}: without leases, brickd {now}", case.name()));
-            Ok(())
-        })
+        mount.unmount()
     });
 }
 
