@@ -7,6 +7,7 @@ use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::loop_fs::{Kind, LoopFs, write_back_pages};
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
+use serde_json::json;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -99,16 +100,23 @@ fn cached_requests_are_served_while_a_lookup_waits_for_the_disk() {
         let mount = volume.mount(3, "first")?;
         fs::write(mount.path().join("cached"), "data")?;
         fs::create_dir(mount.path().join("cold"))?;
-        // XFS reads up to 64 inodes at once.
-        (0..150).try_for_each(|number| fs::write(mount.path().join(format!("cold/{number}")), "data"))?;
+        // The check of names after a remount reads every inode, and XFS reads a directory's first block when it is opened.
+        // Long names fill further blocks, which only a lookup reads.
+        let cold = |number: u32| format!("cold/{number:0200}");
+        (0..150).try_for_each(|number| fs::write(mount.path().join(cold(number)), "data"))?;
         mount.unmount()?;
         command(&["volume", "sync", VOLUME])?;
         command(&["volume", "stop", VOLUME])?;
         eventually_ok("the brick is closed", PATIENCE, || disk.mount_again())?;
         command(&["volume", "start", VOLUME])?;
         let mount = volume.mount(3, "second")?;
-        let (cached, cold) = (mount.path().join("cached"), mount.path().join("cold/80"));
+        let (cached, cold) = (mount.path().join("cached"), mount.path().join(cold(80)));
         fs::metadata(&cached)?;
+        eventually_ok("no job reads the disk", PATIENCE, || {
+            let report = volume.nodes.json(1, &["volume", "jobs", VOLUME])?;
+            ensure!(report["jobs"] == json!([]) && report["unknown"] == json!([]), "{report:#}");
+            Ok(())
+        })?;
         fs::metadata(mount.path().join("cold"))?;
 
         // A loop device serves requests in order, so reads wait behind a write that cannot finish.
