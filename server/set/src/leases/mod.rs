@@ -23,7 +23,7 @@ use tokio::time::Instant;
 static LIMITS: LazyLock<Limits> = LazyLock::new(|| {
     #[allow(clippy::disallowed_methods, reason = "a documented setting for tests")]
     let lowered = std::env::var("BRICKFS_TEST_LEASES_MAX").ok().and_then(|text| text.parse().ok());
-    Limits { holder: lowered.unwrap_or(1 << 18), shard: 1 << 20 }
+    Limits { mount: lowered.unwrap_or(1 << 18), shard: 1 << 20 }
 });
 
 /// The recalls for one session. A mount that does not take them gets no grants, so the table's limits bound the queue.

@@ -37,8 +37,8 @@ pub type RecallId = (ClientId, SetId, u64);
 /// Above these numbers of leases, the oldest are recalled. A lease takes about 150 bytes.
 #[derive(Clone, Copy)]
 pub struct Limits {
-    /// Of one mount on one set.
-    pub holder: usize,
+    /// Of one mount, on all sets together. A mount does not report what its cache evicts, so more would only waste memory.
+    pub mount: usize,
     /// Of the table. With unacknowledged recalls it can have a quarter more entries.
     pub shard: usize,
 }
@@ -208,7 +208,7 @@ impl Table {
         }
         holder.until = holder.until.max(Some(to.arrived + term + MARGIN));
         let grant = Grant { set, last_recall: holder.last_recall, term, keys, mark: None };
-        self.make_room(to.client, set, now);
+        self.make_room(to.client, now);
         Some(grant)
     }
 
@@ -216,13 +216,14 @@ impl Table {
         self.mounts.iter().flat_map(|(client, mount)| mount.sets.iter().map(|(set, holder)| (*client, *set, holder)))
     }
 
-    fn make_room(&mut self, client: ClientId, set: SetId, now: Instant) {
+    fn make_room(&mut self, client: ClientId, now: Instant) {
         loop {
-            let own = Some((client, set, &self.mounts[&client].sets[&set]));
-            let giver = match self.counts.held as usize > self.limits.shard {
-                true => self.all_holders().max_by_key(|(.., holder)| holder.held.len()),
-                false => own.filter(|(.., holder)| holder.held.len() > self.limits.holder),
-            };
+            let is_full = self.counts.held as usize > self.limits.shard;
+            if !is_full && self.counts_of(client).held as usize <= self.limits.mount {
+                return;
+            }
+            let candidates = self.all_holders().filter(|(of, ..)| is_full || *of == client);
+            let giver = candidates.max_by_key(|(.., holder)| holder.held.len());
             let Some((client, set, holder)) = giver else { return };
             let oldest = holder.held.values().take(holder.held.len().div_ceil(8).min(EVICTED_MAX)).copied().collect();
             self.recall(client, set, Some(oldest), Cause::Limit, now);
@@ -478,7 +479,7 @@ mod tests {
     }
 
     fn table() -> (Table, Instant) {
-        let mut table = Table::new(Limits { holder: 16, shard: 24 });
+        let mut table = Table::new(Limits { mount: 16, shard: 24 });
         [ONE, TWO].into_iter().for_each(|client| table.begin_session(client, 1));
         (table, Instant::now())
     }
@@ -520,6 +521,21 @@ mod tests {
         assert!(table.counts().timed_out == 1 && !is_granted(&mut table, ONE, 2, now + 2 * TERM));
         table.acknowledge((ONE, SET, 1));
         assert!(is_granted(&mut table, ONE, 2, now + 2 * TERM));
+    }
+
+    #[test]
+    fn the_limit_of_a_mount_covers_all_its_sets_and_spares_other_mounts() {
+        let (mut table, now) = table();
+        assert!((0..7).all(|number| is_granted(&mut table, TWO, number, now)));
+        for number in 0..100 {
+            let application = table.apply(ONE, 1, 0, now).unwrap();
+            let grant = table.grant(application, SetId(u16::from(number % 4)), vec![key(number)], TERM, now);
+            assert_eq!(grant.unwrap().keys, [key(number)]);
+            for (client, recall) in table.take_outbox() {
+                table.acknowledge((client, recall.set, recall.number));
+            }
+        }
+        assert_eq!([ONE, TWO].map(|client| table.counts_of(client).held), [16, 7]);
     }
 
     #[test]
