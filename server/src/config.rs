@@ -12,10 +12,10 @@ use brickfs_common::spelling::{parse_seconds, parse_switch};
 use brickfs_common::versions::Versions;
 use brickfs_common::volume_spec::is_node_name;
 use brickfs_host::config_file::{self, SERVER_CONFIG, SERVER_KEYS, Setting};
-use brickfs_host::log_filter;
+use brickfs_host::{ip, log_filter};
 use clap::Parser;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -349,12 +349,8 @@ fn addresses_of(listen: Option<SocketAddr>, advertise: Vec<String>) -> anyhow::R
 /// The address that this machine goes out by: what the routes say for one that is reserved for documents. Nothing is
 /// sent.
 fn own_ip() -> Option<IpAddr> {
-    let of = |own: &str, to: &str| {
-        let socket = UdpSocket::bind(own).ok()?;
-        socket.connect(to).ok()?;
-        socket.local_addr().ok().map(|address| address.ip())
-    };
-    of("0.0.0.0:0", "192.0.2.1:9").or_else(|| of("[::]:0", "[2001:db8::1]:9"))
+    ip::source_for(Ipv4Addr::new(192, 0, 2, 1).into())
+        .or_else(|| ip::source_for(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()))
 }
 
 #[cfg(test)]
