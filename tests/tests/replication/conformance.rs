@@ -116,14 +116,31 @@ fn pjdfstest_passes_on_copies_of_which_one_is_away() {
     });
 }
 
+/// fsx 0.3.2 never unmaps what it has read through a mapping, and each truncation visits all mappings. So the time of a seed
+/// grows with the square of its length.
+fn fsx_passes_with_any_members(case: &Case, replica: usize, file_mib: u64) -> anyhow::Result<()> {
+    let load = Load { file_mib, seeds: 8, operations: 25_000 };
+    [Members::AreThere, Members::OneIsAway, Members::AreKilledInTurn]
+        .into_iter()
+        .try_for_each(|members| fsx_passes(case, replica, members, load))
+}
+
 #[test]
-fn soak_fsx_passes_while_members_are_killed() {
-    case(MOUNT, |case| {
-        for (replica, file_mib) in [(2, 8), (3, 8), (2, 64), (3, 64)] {
-            for members in [Members::AreThere, Members::OneIsAway, Members::AreKilledInTurn] {
-                fsx_passes(case, replica, members, Load { file_mib, seeds: 2, operations: 100_000 })?;
-            }
-        }
-        Ok(())
-    });
+fn soak_fsx_passes_on_two_copies_of_8_mib_while_members_are_killed() {
+    case(MOUNT, |case| fsx_passes_with_any_members(case, 2, 8));
+}
+
+#[test]
+fn soak_fsx_passes_on_two_copies_of_64_mib_while_members_are_killed() {
+    case(MOUNT, |case| fsx_passes_with_any_members(case, 2, 64));
+}
+
+#[test]
+fn soak_fsx_passes_on_three_copies_of_8_mib_while_members_are_killed() {
+    case(MOUNT, |case| fsx_passes_with_any_members(case, 3, 8));
+}
+
+#[test]
+fn soak_fsx_passes_on_three_copies_of_64_mib_while_members_are_killed() {
+    case(MOUNT, |case| fsx_passes_with_any_members(case, 3, 64));
 }
