@@ -54,6 +54,13 @@ pub struct Load {
 }
 
 impl Load {
+    /// So many operations in all, divided among seeds. fsx 0.3.2 never unmaps what it has read through a mapping, and each
+    /// truncation visits all mappings, so the time of a seed grows with the square of its length.
+    pub fn long(file_mib: u64, total: u32) -> Load {
+        const OPERATIONS: u32 = 25_000;
+        Load { file_mib, seeds: total.div_ceil(OPERATIONS), operations: OPERATIONS }
+    }
+
     /// Runs it on a mount, on files that nobody else has; `dir` is a directory elsewhere.
     pub fn run(&self, case: &Case, dir: &Path, mount: &Path) -> anyhow::Result<()> {
         let Load { file_mib, seeds, operations } = *self;

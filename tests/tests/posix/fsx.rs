@@ -7,9 +7,9 @@ use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::scrub::Scrub;
 
 fn fsx_passes(case: &Case, file_mib: u64) -> anyhow::Result<()> {
-    let (seeds, operations) = if is_soak() { (5, 200_000) } else { (1, 6_000) };
+    let load = if is_soak() { Load::long(file_mib, 1_000_000) } else { Load { file_mib, seeds: 1, operations: 6_000 } };
     let cluster = Cluster::in_memory(case)?;
-    Load { file_mib, seeds, operations }.run(case, &case.in_memory()?, cluster.mount())?;
+    load.run(case, &case.in_memory()?, cluster.mount())?;
     Scrub::new(cluster.socket(), VOLUME).must_find_nothing()
 }
 

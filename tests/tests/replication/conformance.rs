@@ -116,10 +116,8 @@ fn pjdfstest_passes_on_copies_of_which_one_is_away() {
     });
 }
 
-/// fsx 0.3.2 never unmaps what it has read through a mapping, and each truncation visits all mappings. So the time of a seed
-/// grows with the square of its length.
 fn fsx_passes_with_any_members(case: &Case, replica: usize, file_mib: u64) -> anyhow::Result<()> {
-    let load = Load { file_mib, seeds: 8, operations: 25_000 };
+    let load = Load::long(file_mib, 200_000);
     [Members::AreThere, Members::OneIsAway, Members::AreKilledInTurn]
         .into_iter()
         .try_for_each(|members| fsx_passes(case, replica, members, load))

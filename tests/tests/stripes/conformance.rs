@@ -57,9 +57,9 @@ fn pjdfstest(case: &Case, shape: (usize, usize, bool)) -> anyhow::Result<()> {
 }
 
 fn fsx(case: &Case, shape: (usize, usize, bool)) -> anyhow::Result<()> {
-    let (file_mib, seeds, operations) = if is_soak() { (16, 3, 100_000) } else { (2, 1, 1500) };
+    let load = if is_soak() { Load::long(16, 300_000) } else { Load { file_mib: 2, seeds: 1, operations: 1500 } };
     run(case, shape, |dir, mount| {
-        Load { file_mib, seeds, operations }.run(case, dir, mount)?;
+        load.run(case, dir, mount)?;
         // Deleting the files has to free every part.
         for entry in std::fs::read_dir(mount)? {
             std::fs::remove_file(entry?.path())?;
