@@ -116,6 +116,12 @@ fn pjdfstest_passes_on_copies_of_which_one_is_away() {
     });
 }
 
+#[test]
+fn fsx_passes_while_members_are_killed() {
+    let load = Load { file_mib: 8, seeds: 1, operations: 8_000 };
+    case(MOUNT, |case| fsx_passes(case, 3, Members::AreKilledInTurn, load));
+}
+
 fn fsx_passes_with_any_members(case: &Case, replica: usize, file_mib: u64) -> anyhow::Result<()> {
     let load = Load::long(file_mib, 200_000);
     [Members::AreThere, Members::OneIsAway, Members::AreKilledInTurn]
