@@ -115,7 +115,12 @@ root:
 # Sets the shell variable 'missing' to those of these PROGRAM:PACKAGE pairs' packages that are not installed.
 find_missing = missing=""; for pair in $(1); do \
   command -v "$${pair%%:*}" >/dev/null 2>&1 || missing="$$missing $${pair\#*:}"; done
-APT_INSTALL := DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends -o Dpkg::Options::=--force-confold
+APT_GET := DEBIAN_FRONTEND=noninteractive apt-get -y -qq --no-install-recommends -o Dpkg::Options::=--force-confold
+APT_INSTALL := $(APT_GET) install
+# The libraries that these packages depend on, one on each line, with the versions that they require.
+libraries_of = apt-cache show --no-all-versions $(1) | sed -n 's/^Depends://p' | tr , '\n' | sed -n 's/^ lib/lib/p' | sort -u
+# Installs the dependencies on its input. An installed package is upgraded only if it is too old for one of them.
+APT_SATISFY := $(APT_GET) satisfy "$$(paste -sd,)" >/dev/null
 
 install_missing = [ -z "$$missing" ] || { \
   [ "$$(id -u)" = 0 ] || { echo "missing packages:$$missing; run 'make $@' as root to install them" >&2; exit 1; }; \
@@ -146,7 +151,7 @@ $(TOOLS)/postgresql:
 	@set -e; apt-get update -qq; \
 	version="$$(apt-cache depends postgresql | sed -n 's/.*Depends: postgresql-\([0-9]*\)$$/\1/p')"; \
 	packages="postgresql-$$version postgresql-client-$$version"; \
-	$(APT_INSTALL) --no-upgrade tzdata $$($(call libraries_of,$$packages) | grep -v llvm) >/dev/null; \
+	{ echo tzdata; $(call libraries_of,$$packages) | grep -v llvm; } | $(APT_SATISFY); \
 	rm -rf $@.new; mkdir -p $@.new; cd $@.new; \
 	apt-get download -qq -o APT::Sandbox::User=root $$packages; \
 	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done
@@ -199,17 +204,15 @@ $(TOOLS)/bin/promtool:
 # Debian's packages would start these servers on this machine, so only their libraries are installed. Samba's programs
 # work only with the same version of its libraries, so those are unpacked too. The libraries of GlusterFS are only
 # unpacked, and their names depend on Debian's release.
-libraries_of = apt-cache depends $(1) | sed -n 's/^ *Depends: \(lib.*\)$$/\1/p' | sort -u
 GLUSTERFS_LIBRARY := '^lib\(gf\|gluster\)'
 $(TOOLS)/gateways: SERVERS := $(GATEWAY_PACKAGES) samba-libs
 $(TOOLS)/gateways: LIBRARIES := libldb2 libwbclient0
 $(TOOLS)/dovecot: SERVERS := dovecot-core
 $(TOOLS)/glusterfs: SERVERS := $(GLUSTERFS_PACKAGES)
-$(TOOLS)/glusterfs: LIBRARIES := $$($(call libraries_of,$(GLUSTERFS_PACKAGES)) | grep $(GLUSTERFS_LIBRARY))
+$(TOOLS)/glusterfs: LIBRARIES := $$($(call libraries_of,$(GLUSTERFS_PACKAGES)) | grep $(GLUSTERFS_LIBRARY) | cut -d' ' -f1 | uniq)
 $(TOOLS)/gateways $(TOOLS)/dovecot $(TOOLS)/glusterfs:
 	@echo "unpacking: $(SERVERS) (in $@)"
-	@apt-get update -qq && $(APT_INSTALL) --no-upgrade \
-	  $$($(call libraries_of,$(SERVERS) $(LIBRARIES)) | grep -v $(GLUSTERFS_LIBRARY)) >/dev/null
+	@apt-get update -qq && $(call libraries_of,$(SERVERS) $(LIBRARIES)) | grep -v $(GLUSTERFS_LIBRARY) | $(APT_SATISFY)
 	@set -e; rm -rf $@.new; mkdir -p $@.new; cd $@.new; \
 	apt-get download -qq -o APT::Sandbox::User=root $(SERVERS) $(LIBRARIES); \
 	for package in *.deb; do dpkg-deb -x "$$package" .; rm "$$package"; done; \
