@@ -31,6 +31,7 @@ use super::wanted::Wanted;
 use super::window::{Entry, Window};
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::ids::{BrickId, Gfid};
+use brickfs_common::membership::set::Standing;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -133,6 +134,8 @@ impl Primary {
         for brick in gone {
             self.end_stream(base, brick);
         }
+        // A member that has just left may have failed, so what it said during an earlier absence does not count.
+        self.here.retain(|brick, _| old.standing(*brick) == Some(Standing::Out));
         if base.map.epoch != old.epoch {
             (self.better, self.is_unfit) = (None, false);
             self.waiting.clear();

@@ -157,6 +157,27 @@ fn a_member_whose_disk_says_no_has_to_leave() {
     assert!(set.asked.contains(&removal(P, LeaveReason::Failed, Some(A))));
 }
 
+#[test] // R8
+fn a_member_that_fails_right_after_its_return_is_not_asked_to_catch_up() {
+    for has_joined in [false, true] {
+        let mut set = Set::new(3);
+        let back = SetChange::StartCatchUp { brick: B, incarnation: 1 };
+        set.change(removal(B, LeaveReason::Lost, None));
+        set.pass(500);
+        assert!(set.asked.contains(&back));
+        set.change(back);
+        set.pass(500);
+        if has_joined {
+            set.change(SetChange::JoinInSync { brick: B, incarnation: 1 });
+        }
+        set.member(B).fail();
+        set.change(removal(B, LeaveReason::Failed, None));
+        set.asked.clear();
+        set.pass(2_000);
+        assert!(!set.asked.contains(&back), "joined: {has_joined}");
+    }
+}
+
 #[test] // PROTOCOL 23
 fn a_set_with_too_few_members_takes_no_changes() {
     let mut set = Set::new(3);
