@@ -119,7 +119,7 @@ APT_GET := DEBIAN_FRONTEND=noninteractive apt-get -y -qq --no-install-recommends
 APT_INSTALL := $(APT_GET) install
 # The libraries that these packages depend on, one on each line, with the versions that they require.
 libraries_of = apt-cache show --no-all-versions $(1) | sed -n 's/^Depends://p' | tr , '\n' | sed -n 's/^ lib/lib/p' | sort -u
-# Installs the dependencies on its input. An installed package is upgraded only if it is too old for one of them.
+# Installs the libraries named on standard input. One that is too old is upgraded, and apt may upgrade related packages too.
 APT_SATISFY := $(APT_GET) satisfy "$$(paste -sd,)" >/dev/null
 
 install_missing = [ -z "$$missing" ] || { \

@@ -134,7 +134,7 @@ impl Primary {
         for brick in gone {
             self.end_stream(base, brick);
         }
-        // A member that has just left may have failed, so what it said during an earlier absence does not count.
+        // A member that has just left may have failed, so it must send `Here` again before it is caught up.
         self.here.retain(|brick, _| old.standing(*brick) == Some(Standing::Out));
         if base.map.epoch != old.epoch {
             (self.better, self.is_unfit) = (None, false);
