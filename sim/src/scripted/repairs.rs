@@ -37,6 +37,34 @@ fn two_replicas_repair_each_other_without_leaving_their_set() {
 }
 
 #[test]
+fn a_damaged_piece_is_good_again_once_several_writes_have_replaced_all_of_it() {
+    for (replicas, how) in [(1, FlippedByte), (2, FlippedByte), (2, BadSector)] {
+        play(checksummed(replicas), |stage| {
+            let file = make_file(stage);
+            (0..replicas).for_each(|node| corrupt(stage, node, file, 5, how));
+            stage.run(write(file, 0, &[9; 2]));
+            stage.run(write(file, 3, &[9; 4093]));
+            assert_eq!(stage.call(read(file, 0, 1)).err(), Some(Errno::EIO));
+            stage.run(write(file, 2, &[9]));
+            assert!(stage.read(file) == [&[9; 4096], &GOOD[4096..]].concat(), "{replicas}, {how:?}");
+        });
+    }
+}
+
+#[test]
+fn a_piece_stays_damaged_if_it_rots_between_the_writes_that_replace_it() {
+    play(checksummed(1), |stage| {
+        let file = make_file(stage);
+        corrupt(stage, 0, file, 5, FlippedByte);
+        stage.run(write(file, 0, &[9; 100]));
+        corrupt(stage, 0, file, 50, FlippedByte);
+        stage.run(write(file, 100, &[9; 3996]));
+        assert_eq!(stage.call(read(file, 0, 1)).err(), Some(Errno::EIO));
+        stage.run(write(file, 0, &GOOD));
+    });
+}
+
+#[test]
 fn only_the_piece_without_a_good_replica_gives_eio() {
     for (replicas, how) in [(1, FlippedByte), (1, BadSector), (2, FlippedByte), (2, BadSector)] {
         play(checksummed(replicas), |stage| {
@@ -276,6 +304,27 @@ fn fail_over_after_write_into_bad_sectors(stage: &Stage, file: ObjectRef) -> usi
     stage.discard(effects);
     assert_eq!(stage.errno(&writing), None);
     stage.primary(0)
+}
+
+#[test]
+fn a_write_into_a_damaged_piece_is_resent_intact_after_further_damage() {
+    for how in [FlippedByte, BadSector] {
+        play(checksummed(3), |stage| {
+            let file = make_file(stage);
+            let reports = stage.lose(body!(Replica(_, Message::Damaged { .. })));
+            [1, 2].into_iter().for_each(|node| corrupt(stage, node, file, 50, FlippedByte));
+            let effects = lose_effects(stage, 1);
+            let writing = start_waiting(stage, write(file, 0, b"new"));
+            corrupt(stage, 2, file, 1, how);
+            stage.kill(0);
+            stage.cluster.rules.end(reports, false);
+            stage.discard(effects);
+            assert_eq!(stage.errno(&writing), None);
+            stage.boot(0);
+            stage.until(|| stage.in_sync(0).len() == 3);
+            assert!(stage.read(file) == [b"new", &GOOD[3..]].concat(), "{how:?}");
+        });
+    }
 }
 
 #[test]

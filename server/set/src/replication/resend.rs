@@ -11,6 +11,7 @@ use brickfs_replication::message::Ordered;
 use brickfs_store::BrickStore;
 use brickfs_store::checksums::{Checksums, DamagedPiece, Inspected, PIECE_BYTES, Verdict, pieces_of, sum_of};
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Effects above the mark. A write gets the file's present data: whatever has overwritten it is above the mark too.
@@ -73,8 +74,8 @@ fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno
     let length = (range.end - range.start) as usize;
     let (mut data, damaged, mtime) = match store.open_file(&gfid) {
         Ok(file) => {
-            let damaged = damage_in(store.checksums(), &gfid, range.clone())?;
-            (read_written(store.checksums(), &gfid, range, &damaged)?, damaged, Some(file.mtime()?))
+            let damage = damage_in(store.checksums(), &gfid, range.clone())?;
+            (read_written(store.checksums(), &gfid, range, &damage)?, damage.pieces, Some(file.mtime()?))
         }
         Err(Errno::ESTALE | Errno::ENOENT) => (Vec::new(), Vec::new(), payload.mtime),
         Err(error) => return Err(error),
@@ -84,23 +85,28 @@ fn with_data(store: &mut dyn BrickStore, encoded: &Bytes) -> Result<Bytes, Errno
     encode_with_damage(&payload.effect, mtime, &damaged, Some(&data.into()))
 }
 
-/// Reads a range, with zeros for the `damaged` pieces that are bad sectors.
-fn read_written(
-    checksums: &Checksums,
-    gfid: &Gfid,
-    range: Range<u64>,
-    damaged: &[DamagedPiece],
-) -> Result<Vec<u8>, Errno> {
+/// The damage in a written range.
+#[derive(Default)]
+struct Damage {
+    /// The pieces in which the written bytes may be wrong.
+    pieces: Vec<DamagedPiece>,
+    /// The bytes that went into pieces which were damaged before, by the offsets of those. The ledger has kept them.
+    patched: BTreeMap<u64, Vec<u8>>,
+}
+
+/// Reads a range, with zeros for the damaged pieces that are bad sectors.
+fn read_written(checksums: &Checksums, gfid: &Gfid, range: Range<u64>, damage: &Damage) -> Result<Vec<u8>, Errno> {
     let read = |range: Range<u64>| checksums.read_unverified(gfid, range.start, (range.end - range.start) as usize);
     match read(range.clone()) {
         Err(Errno::EIO) if checksums.is_disk_readable() => {}
+        Ok(_) if !damage.patched.is_empty() => {}
         whole => return whole.map(Vec::from),
     }
     let mut data = Vec::new();
     for offset in pieces_of(&range).map(|piece| piece * PIECE_BYTES) {
         let part = offset.max(range.start)..range.end.min(offset + PIECE_BYTES);
-        match read(part.clone()) {
-            Err(Errno::EIO) if damaged.iter().any(|(bad, _)| *bad == offset) => {}
+        match damage.patched.get(&offset).map_or_else(|| read(part.clone()), |bytes| Ok(bytes.clone().into())) {
+            Err(Errno::EIO) if damage.pieces.iter().any(|(bad, _)| *bad == offset) => {}
             bytes => data.extend_from_slice(&bytes?),
         }
         data.resize((part.end - range.start) as usize, 0);
@@ -108,18 +114,18 @@ fn read_written(
     Ok(data)
 }
 
-/// The pieces in which the `written` bytes may be damaged. They are good if they went into a piece that was damaged before.
-fn damage_in(checksums: &Checksums, gfid: &Gfid, written: Range<u64>) -> Result<Vec<DamagedPiece>, Errno> {
+fn damage_in(checksums: &Checksums, gfid: &Gfid, written: Range<u64>) -> Result<Damage, Errno> {
     let damaged = checksums.verify(gfid, written.clone())?;
     let offsets = damaged.into_iter().flat_map(|range| range.step_by(PIECE_BYTES as usize));
-    let mut pieces = Vec::new();
+    let mut damage = Damage::default();
     for offset in offsets {
         let Inspected { data, verdict, sum, .. } = checksums.inspect(gfid, offset)?;
-        let is_patched =
-            || checksums.patch(gfid, offset, &data).is_some_and(|it| it.covers(offset, written.clone(), &data));
-        if verdict != Verdict::Provisional && (sum.is_some() || !is_patched()) {
-            pieces.push((offset, sum));
+        let patch = checksums.patch(gfid, offset, &data).filter(|_| sum.is_none());
+        match patch.as_ref().and_then(|it| it.written(offset, written.clone(), &data)) {
+            _ if verdict == Verdict::Provisional => {}
+            Some(bytes) => _ = damage.patched.insert(offset, bytes.to_vec()),
+            None => damage.pieces.push((offset, sum)),
         }
     }
-    Ok(pieces)
+    Ok(damage)
 }

@@ -331,7 +331,7 @@ fn prepare_edge(
 ) -> Result<Edge, Errno> {
     let edited = patches::edited(piece, &before, edit, size);
     let after = sum_of(&edited);
-    let verdict = match ledger.check_piece(gfid, piece, sum_of(&before))? {
+    let mut verdict = match ledger.check_piece(gfid, piece, sum_of(&before))? {
         // The edit may bring the content that is expected, as the last of several resent ones does.
         Verdict::Damaged | Verdict::Unconfirmed if ledger.right_sum(gfid, piece)? == Some(after) => Verdict::Good,
         verdict => verdict,
@@ -339,8 +339,11 @@ fn prepare_edge(
     if matches!(verdict, Verdict::Damaged | Verdict::Unconfirmed) {
         let was_copy = verdict == Verdict::Damaged && is_intact_copy(ledger, gfid, piece, &before);
         patches::note(ledger, (gfid, piece), edit.changed(size), before, &edited)?;
-        // There may be no room for a patch, or the patch may begin before the copy was made.
-        if was_copy && !is_intact_copy(ledger, gfid, piece, &edited) {
+        let length = length_in(&only(piece), edit.size_after(size));
+        if ledger.header.state.patches.replace_all_of(gfid, piece, length, &edited) {
+            verdict = Verdict::Good;
+        } else if was_copy && !is_intact_copy(ledger, gfid, piece, &edited) {
+            // There may be no room for a patch, or the patch may begin before the copy was made.
             ledger.note_copy(gfid, piece, Some(after));
             ledger.header.save()?;
         }
@@ -362,6 +365,7 @@ fn finish(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>, prepare
     let Prepared { pieces, edges, written, new_size } = prepared;
     ledger.candidates.forget(gfid, pieces.clone());
     ledger.header.state.doubts.unverified.remove(gfid, prepared.replaced());
+    edges.iter().for_each(|edge| ledger.header.state.patches.confirm(gfid, edge.piece));
     let (mut rewritten, sums) = (ledger.marked(gfid, pieces.clone()), &mut ledger.sums);
     ledger.rows.update(gfid, |row| {
         row.size = *new_size;

@@ -32,6 +32,19 @@ struct Undo {
     changed: Ranges,
     #[serde(skip)]
     details: Details,
+    #[serde(skip)]
+    accuracy: Accuracy,
+}
+
+/// Whether `Details::written` has exactly what the changes of a piece have written.
+#[derive(Clone, Copy, Default, PartialEq)]
+enum Accuracy {
+    /// A change has failed, or another process has made the patch. It may have been rebuilt from damaged data.
+    #[default]
+    Uncertain,
+    /// It has, if the running change succeeds.
+    Pending,
+    Exact,
 }
 
 /// What release 0.5.0 adds to a stored patch.
@@ -75,7 +88,8 @@ impl ResentWrite {
 
 impl Undo {
     fn new(base: Sum, original: Vec<u8>, since: Option<u64>) -> Undo {
-        Undo { base, original, changed: Ranges::default(), details: Details { since, ..Details::default() } }
+        let details = Details { since, ..Details::default() };
+        Undo { base, original, changed: Ranges::default(), details, accuracy: Accuracy::Exact }
     }
 
     /// Leaves out the changes that a crash has undone. `current` is empty if the piece is unreadable.
@@ -120,6 +134,20 @@ impl Patches {
             let details = Details { written: current.clone(), changed_before: None, ..undo.details };
             self.0.insert((gfid.0, piece), (Undo { details, ..undo.clone() }, [sum_of(&undo.original); 2]));
         }
+    }
+
+    /// Records that the change of a piece which `note` has announced is made.
+    pub fn confirm(&mut self, gfid: &Gfid, piece: u64) {
+        if let Some((undo, _)) = self.0.get_mut(&(gfid.0, piece)).filter(|(it, _)| it.accuracy == Accuracy::Pending) {
+            undo.accuracy = Accuracy::Exact;
+        }
+    }
+
+    /// Whether that change and the earlier ones replace all `length` bytes of the piece, and `content` still has them.
+    pub fn replace_all_of(&self, gfid: &Gfid, piece: u64, length: u64, content: &[u8]) -> bool {
+        self.0.get(&(gfid.0, piece)).is_some_and(|(Undo { changed, details, accuracy, .. }, _)| {
+            *accuracy == Accuracy::Pending && changed.covers(0..length) && details.written == content
+        })
     }
 
     /// The pieces with changes. They are still damaged or unconfirmed, unless release 0.4.0 has stored the patch.
@@ -204,11 +232,12 @@ impl Patch {
         self
     }
 
-    /// Whether the bytes of a range of the file that lie in this piece were all written after its damage, and are still
-    /// right in its `content`.
-    pub fn covers(&self, piece_offset: u64, bytes: Range<u64>, content: &[u8]) -> bool {
+    /// The right bytes of the part of a file's range that lies in this piece, if all of them were written after its damage.
+    /// An uncertain patch has to agree with the piece's `content`.
+    pub fn written(&self, piece_offset: u64, bytes: Range<u64>, content: &[u8]) -> Option<&[u8]> {
         let is_intact = !content.is_empty() && self.apply_unchecked(content).is_some_and(|it| it.starts_with(content));
-        is_intact && self.undo.changed.covers(within(piece_offset, bytes))
+        let (part, is_right) = (within(piece_offset, bytes), is_intact || self.undo.accuracy == Accuracy::Exact);
+        self.current.get(part.start as usize..part.end as usize).filter(|_| is_right && self.undo.changed.covers(part))
     }
 }
 
@@ -271,6 +300,7 @@ pub fn note(
         Some(undo) => undo,
         None => Undo::new(base.unwrap_or(POISON), before, since),
     };
+    undo.accuracy = if undo.accuracy == Accuracy::Exact { Accuracy::Pending } else { Accuracy::Uncertain };
     undo.details.changed_before = Some(undo.changed.clone());
     let Range { start, end } = within(piece * PIECE_BYTES, changed);
     undo.changed.insert(start..end);

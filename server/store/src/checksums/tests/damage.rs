@@ -2,6 +2,7 @@
 
 use super::{Brick, FILE, REGION_BYTES, REGIONS, UNLIMITED};
 use crate::checksums::{Checkpoint, DAMAGED};
+use crate::feed::Edit;
 use crate::files::FileStore as _;
 use crate::sim::disk::Failure;
 use crate::{BrickStore as _, WritableStore as _, fs};
@@ -23,6 +24,39 @@ fn every_way_to_read_refuses_a_rotten_piece_and_no_other() {
         assert!(brick.read(FILE, piece - 4096, 4096).is_ok() && brick.read(FILE, piece + 4096, 4096).is_ok());
         assert_eq!(brick.checksums().damaged(), [(FILE, piece..piece + 4096)]);
     }
+}
+
+#[test]
+fn a_patch_that_is_rebuilt_from_rotten_bytes_does_not_make_its_piece_good() {
+    let mut brick = Brick::before_upgrade(0);
+    brick.sync();
+    brick.create(FILE).and_then(|()| brick.write(FILE, 0, &[1; 4096])).unwrap();
+    brick.sync();
+    brick.rot(3000);
+    brick.write(FILE, 0, &[2; 100]).unwrap();
+    brick.rot(50);
+    brick.write(FILE, 100, &[2; 100]).unwrap();
+    brick.sync();
+    brick.restart();
+    brick.write(FILE, 200, &[2; 3896]).unwrap();
+    assert_eq!(brick.read(FILE, 0, 100), Err(DAMAGED));
+}
+
+#[test]
+fn a_patch_does_not_give_the_bytes_of_a_failed_write() {
+    let mut brick = Brick::with_file(0);
+    let written = |brick: &Brick| {
+        let content = brick.checksums().read_unverified(&FILE, 0, 4096).unwrap();
+        brick.checksums().patch(&FILE, 0, &content).unwrap().written(0, 0..100, &content).map(Vec::from)
+    };
+    brick.rot(3000);
+    brick.write(FILE, 0, &[2; 100]).unwrap();
+    brick.rot(10);
+    assert_eq!(written(&brick), Some(vec![2; 100]));
+    brick.checksums().edit(&FILE, &brick.raw(), Edit::Write(50, &[3; 150]), || Err(Errno::ENOSPC)).unwrap_err();
+    assert_eq!(written(&brick), None);
+    brick.write(FILE, 1000, b"later").unwrap();
+    assert_eq!(written(&brick), None);
 }
 
 #[test]
