@@ -431,6 +431,24 @@ fn a_move_waits_for_the_good_replica_of_a_sector_that_breaks_after_it_was_copied
 }
 
 #[test]
+fn a_move_takes_rot_that_follows_a_repair_for_no_difference_between_replicas() {
+    play(Scenario { nodes: 4, ..checksummed(2) }, |stage| {
+        let file = make_file(stage);
+        stage.add_set();
+        corrupt(stage, 1, file, 5, FlippedByte);
+        let store = stage.hold(body!(
+            Replica(_, Message::ToMember(_, ToMember::Repair { keys, .. })) if matches!(keys[..], [Key::Data { .. }])
+        ));
+        stage.start_rebalance(&[0]);
+        stage.until_caught(store);
+        corrupt(stage, 0, file, 5_000, FlippedByte);
+        stage.release(store);
+        stage.commit_removal(&[0]);
+        assert!(stage.read(stage.find((ROOT, "f")).unwrap()) == GOOD);
+    });
+}
+
+#[test]
 fn a_partial_change_of_a_bad_sector_keeps_either_replica_in_its_set() {
     for (node, truncates) in [(0, false), (0, true), (1, false), (1, true)] {
         play(checksummed(2), |stage| {

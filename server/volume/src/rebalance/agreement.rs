@@ -31,6 +31,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const BUSY_PATIENCE: Duration = Duration::from_millis(100);
 /// Most ranges of a file that wait for the seal.
 const POSTPONED_MAX: usize = 128;
+/// How often a differing range is repaired before it is judged. New damage can follow a repair.
+const REPAIRS_MAX: usize = 3;
 /// Names in one query.
 const NAMES_AT_ONCE: usize = 64;
 
@@ -68,20 +70,19 @@ impl DataCheck {
 }
 
 async fn check_range(site: Site<'_>, gfid: Gfid, range: (u64, u64), patience: Duration) -> Result<(), Refused> {
-    let (mut ranges, mut repaired) = (vec![range], None);
+    let mut ranges = vec![(range, 0)];
     let can_repair = has_checksums(&site.map().options);
-    while let Some((start, end)) = ranges.pop() {
+    while let Some(((start, end), repairs)) = ranges.pop() {
         for states in query(site, vec![Key::Data { gfid, start, end }], patience).await? {
             // A long hole on the primary may be data on another replica, which reads only so much at once.
             let is_too_much = states.iter().flat_map(|(_, it)| &it.aspects).any(|(_, value)| value == TOO_MUCH_DATA);
-            let may_be_damaged = can_repair && repaired != Some(start) && !majority(&states).contains(&states[0].0);
+            let may_be_damaged = can_repair && repairs < REPAIRS_MAX && !majority(&states).contains(&states[0].0);
             let is_too_much = is_too_much || may_be_damaged && end - start > PIECE_BYTES as u64;
             match start.midpoint(end) {
-                middle if is_too_much && middle > start => ranges.extend([(middle, end), (start, middle)]),
+                middle if is_too_much && middle > start => ranges.extend([((middle, end), 0), ((start, middle), 0)]),
                 _ if may_be_damaged => {
                     repair::verify_all(site.volume, site.set, gfid, start..end).await?;
-                    repaired = Some(start);
-                    ranges.push((start, end));
+                    ranges.push(((start, end), repairs + 1));
                 }
                 // Damage that has appeared since the range was read is no difference between the replicas.
                 _ if can_repair && states[0].1.is_damaged => {
