@@ -30,6 +30,8 @@ pub enum Topic {
     Read,
     /// See `ToMember::Repair`.
     Repair(Bytes),
+    /// The same, but it goes to the connected bricks that are being refilled. Their answers may lack any effect.
+    Refilled(Bytes),
 }
 
 /// What becomes of a member that differs.
@@ -53,12 +55,19 @@ impl Primary {
             return None;
         }
         let (after, position) = (self.window.after(keys), Position::new(base.map.epoch, base.next_seq));
-        let asked: Vec<BrickId> = others(base).filter(|brick| base.map.in_sync.contains(brick)).collect();
+        let is_connected = |brick: &BrickId| self.streams.get(brick).is_some_and(|it| it.stage > Stage::Asking);
+        let is_asked = |brick: &BrickId| match topic {
+            Topic::Refilled(_) => base.map.fresh.contains(brick) && is_connected(brick),
+            _ => base.map.in_sync.contains(brick),
+        };
+        let asked: Vec<BrickId> = others(base).filter(is_asked).collect();
         for brick in &asked {
             let id = self.streams.get(brick)?.id;
             let (after, keys) = (after.clone(), keys.to_vec());
             let question = match topic.clone() {
-                Topic::Repair(content) => ToMember::Repair { number, position, after, keys, content },
+                Topic::Repair(content) | Topic::Refilled(content) => {
+                    ToMember::Repair { number, position, after, keys, content }
+                }
                 Topic::Read => ToMember::See { number, position, after, keys },
                 Topic::States => ToMember::Compare { number, position, after, keys },
             };

@@ -4,6 +4,7 @@ use super::repairs::{GOOD, checksummed, corrupt, make_file};
 use super::snapshots::{ask_for_snapshot, failure};
 use super::support::*;
 use crate::disk::content::Corruption::{BadSector, FlippedByte};
+use brickfs_common::membership::transition::SetChange;
 use brickfs_replication::message::{Message, ToMember, ToPrimary};
 
 /// A block rots on one node, its neighbour is written, and these nodes lose power.
@@ -205,6 +206,76 @@ fn rot_on_all_replicas_is_not_accepted_while_an_incoming_brick_is_away() {
         assert_eq!(stage.call(read(file, 0, 9)).err(), Some(Errno::EIO));
         stage.run(write(file, 0, &GOOD));
         stage.discard(to_incoming);
+    });
+}
+
+/// Node 1 gets a new brick, which receives the file but cannot finish its refill until the returned rule ends.
+fn refill_without_end(stage: &Stage, file: ObjectRef) -> Rule {
+    stage.kill(1);
+    stage.run(write_sync(file, 8192, &GOOD[..9]));
+    let joins = stage.lose(body!(Membership(_, SetChange::JoinInSync { .. })));
+    stage.boot(1);
+    stage.replace_brick(0, 1, 1);
+    stage.sleep(5_000);
+    assert!(stage.hits(joins) > 0 && stage.in_sync(0) == [0] && !stage.map().sets[0].fresh.is_empty());
+    joins
+}
+
+#[test]
+fn rot_in_a_piece_in_doubt_is_repaired_from_a_brick_that_is_being_refilled() {
+    for starts_later in [false, true] {
+        play(checksummed(2), |stage| {
+            let file = make_file(stage);
+            let joins = refill_without_end(stage, file);
+            rot_before_outage(stage, file, 0, 0..1 + usize::from(starts_later));
+            stage.boot(0);
+            if starts_later {
+                stage.run(read(file, 4096, 9));
+                stage.sleep(5_000);
+                stage.boot(1);
+            }
+            assert!(stage.read(file) == GOOD && stage.in_sync(0) == [0], "{starts_later}");
+            assert_eq!(stage.checksums_on(0, 0).unverified(), []);
+            stage.discard(joins);
+        });
+    }
+}
+
+#[test]
+fn a_refilled_brick_that_does_not_answer_delays_an_unconfirmed_piece_only_for_a_while() {
+    for is_down in [false, true] {
+        play(checksummed(2), |stage| {
+            let file = make_file(stage);
+            let joins = refill_without_end(stage, file);
+            let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+            rot_before_outage(stage, file, 0, 0..1 + usize::from(is_down));
+            stage.boot(0);
+            stage.run(read(file, 0, 9));
+            assert_eq!(stage.checksums_on(0, 0).unverified(), [(file.gfid, 0..4096)]);
+            stage.run(write_sync(file, 0, &GOOD));
+            [joins, repairs].into_iter().for_each(|rule| stage.cluster.rules.end(rule, false));
+            if is_down {
+                stage.boot(1);
+            }
+        });
+    }
+}
+
+#[test]
+fn a_snapshot_waits_for_a_refilled_brick_as_long_as_the_repair_does() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        let joins = refill_without_end(stage, file);
+        rot_before_outage(stage, file, 0, 0..2);
+        stage.boot(0);
+        stage.sleep(10_000);
+        ask_for_snapshot(stage, true);
+        stage.until(|| has_image(stage, 0));
+        assert_eq!(stage.checksums_on(0, 0).unverified(), [(file.gfid, 0..4096)]);
+        stage.run(write_sync(file, 0, &GOOD));
+        stage.discard(joins);
+        stage.boot(1);
+        assert_eq!(failure(stage), None);
     });
 }
 

@@ -95,7 +95,9 @@ fn dispatch<S: Shard>(shard: &S, state: &mut S::State, set: SetId, action: Actio
             flush::begin_syncs(shard, engine);
         }
         Action::Compare { stream, from, number, keys, topic } => match topic {
-            Topic::Repair(content) => repair::answer(shard, engine, (stream, from), number, &content),
+            Topic::Repair(content) | Topic::Refilled(content) => {
+                repair::answer(shard, engine, (stream, from), number, &content)
+            }
             Topic::Read => read_check::tell_seen(shard, engine, (stream, from), number, &keys),
             Topic::States => ordered_query::answer(shard, engine, (stream, from), number, &keys),
         },

@@ -1,5 +1,6 @@
 //! Chooses the right content of a piece from what the replicas have. It does no I/O.
 
+use super::refilled::Offered;
 use brickfs_common::ids::BrickId;
 use brickfs_common::replicate::position::Position;
 use brickfs_replication::heal::vote::{Ballot, winners};
@@ -35,6 +36,14 @@ impl Piece {
         !matches!(self, Piece::Good { .. } | Piece::Missing)
     }
 
+    /// Its content, unless that is marked as damaged.
+    pub fn data(&self) -> Option<&Bytes> {
+        match self {
+            Piece::Good { data, .. } | Piece::Unconfirmed(data) | Piece::Provisional(data) => Some(data),
+            Piece::Damaged(_) | Piece::Missing | Piece::Doubted(_) | Piece::Copied(..) => None,
+        }
+    }
+
     /// Its content, if nothing speaks for or against that.
     fn unproven(&self) -> Option<&Bytes> {
         match self {
@@ -55,7 +64,7 @@ pub(super) struct Choice {
 }
 
 /// Decides the pieces that some replica cannot serve. `start` is the offset of the first, and the primary's copy comes first.
-pub(super) fn choose(start: u64, copies: &[(BrickId, Vec<Piece>)], has_asked_all: bool) -> Choice {
+pub(super) fn choose(start: u64, copies: &[(BrickId, Vec<Piece>)], has_asked_all: bool, offered: &Offered) -> Choice {
     let mut choice = Choice::default();
     for index in 0..copies.iter().map(|(_, copy)| copy.len()).min().unwrap_or(0) {
         let pieces: Vec<(BrickId, &Piece)> = copies.iter().map(|(brick, copy)| (*brick, &copy[index])).collect();
@@ -65,7 +74,10 @@ pub(super) fn choose(start: u64, copies: &[(BrickId, Vec<Piece>)], has_asked_all
         let offset = start + index as u64 * PIECE_BYTES;
         match (verified(&pieces).or_else(|| confirmed(&pieces)), last_resort(&pieces)) {
             (Some(data), _) => add(&mut choice.runs, offset, data),
-            (None, Some(data)) if has_asked_all => {
+            (None, Some(_)) if offered.pieces.contains_key(&offset) => {
+                add(&mut choice.runs, offset, &offered.pieces[&offset]);
+            }
+            (None, Some(data)) if has_asked_all && !offered.is_incomplete => {
                 choice.unverified.push(offset);
                 add(&mut choice.runs, offset, data);
             }
@@ -97,12 +109,8 @@ fn trimmed(data: &[u8]) -> &[u8] {
 /// copies count only if no replica has a checksum.
 fn verified<'a>(pieces: &[(BrickId, &'a Piece)]) -> Option<&'a Bytes> {
     let is_expected = |data: &Bytes| pieces.iter().any(|(_, piece)| **piece == Piece::Damaged(Some(sum_of(data))));
-    for (_, piece) in pieces {
-        if let Piece::Good { data, .. } | Piece::Unconfirmed(data) | Piece::Provisional(data) = *piece
-            && is_expected(data)
-        {
-            return Some(data);
-        }
+    if let Some(data) = pieces.iter().filter_map(|(_, piece)| piece.data()).find(|data| is_expected(data)) {
+        return Some(data);
     }
     let has_checksum =
         pieces.iter().any(|(_, it)| matches!(it, Piece::Good { is_verified: true, .. } | Piece::Damaged(Some(_))));
@@ -157,7 +165,7 @@ mod tests {
         };
         let copies: Vec<_> =
             pieces.bytes().zip(0..).map(|(it, index)| (BrickId([index; 16]), vec![piece(it)])).collect();
-        choose(0, &copies, has_asked_all)
+        choose(0, &copies, has_asked_all, &Offered::default())
     }
 
     fn chosen(pieces: &str) -> Option<u8> {

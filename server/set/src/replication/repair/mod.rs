@@ -12,10 +12,12 @@
 //!
 //! The same steps settle the pieces that a crash has left unconfirmed.
 //!
-//! `pieces` has the two steps, `choice` decides between them, and `schedule` repairs the marks that no request waits for.
+//! `pieces` has the two steps, `choice` decides between them, `refilled` asks further bricks as a last resort, and `schedule`
+//! repairs the marks that no request waits for.
 
 mod choice;
 mod pieces;
+mod refilled;
 pub(super) mod schedule;
 
 use super::Replicas as _;
@@ -190,8 +192,7 @@ fn asks_all(engine: &SetEngine, gfid: &Gfid) -> bool {
         || engine.disk().checksums().is_waived(gfid)
 }
 
-/// An incoming brick may have got a piece before it rotted. A brick that is being refilled is not waited for, because a lone
-/// replica would refuse its last writes for the whole refill.
+/// An incoming brick may have got a piece before it rotted. `refilled` asks the bricks that are being refilled.
 fn has_no_absent_copy(set: &SetMap) -> bool {
     let is_asked = |brick| set.in_sync.contains(brick) || set.fresh.contains(brick);
     set.incoming.is_none() && set.members.iter().all(|member| is_asked(&member.brick))
@@ -282,7 +283,12 @@ async fn attempt(shard: &impl Shard, set: SetId, chunk: Chunk, waited: Duration)
     let copies: Vec<(BrickId, Vec<Piece>)> = fetched.into_iter().map(|(brick, (copy, _))| (brick, copy)).collect();
     let those =
         |fits: fn(&[Piece]) -> bool| copies.iter().filter(|(_, it)| fits(it)).map(|(brick, _)| *brick).collect();
-    let Choice { runs, unverified, awaits_absent } = choice::choose(range_of(chunk).start, &copies, has_asked_all);
+    let choose = |offered| choice::choose(range_of(chunk).start, &copies, has_asked_all, &offered);
+    let mut choice = choose(Default::default());
+    if !choice.unverified.is_empty() {
+        choice = choose(refilled::ask(shard, set, chunk, waited).await?);
+    }
+    let Choice { runs, unverified, awaits_absent } = choice;
     let own = pieces_of(&range_of(chunk)).zip(&copies.first()?.1);
     let mut found = Found {
         damaged: those(|copy| copy.iter().any(Piece::needs_repair)),

@@ -36,7 +36,11 @@ pub(super) struct Mtimes {
 
 impl Step {
     pub fn topic(self, chunk: Chunk) -> Option<Topic> {
-        postcard::to_allocvec(&(chunk, self)).ok().map(|content| Topic::Repair(content.into()))
+        self.encode(chunk).map(Topic::Repair)
+    }
+
+    pub fn encode(self, chunk: Chunk) -> Option<Bytes> {
+        postcard::to_allocvec(&(chunk, self)).ok().map(Bytes::from)
     }
 }
 
