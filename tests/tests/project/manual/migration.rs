@@ -59,6 +59,31 @@ fn census(hosts: &Hosts, mount: &str) -> anyhow::Result<Vec<String>> {
     Ok(text.lines().filter(is_data).map(str::to_owned).collect())
 }
 
+fn differences(before: &[String], after: &[String]) -> Vec<String> {
+    before.iter().chain(after).filter(|it| before.contains(it) != after.contains(it)).cloned().collect()
+}
+
+/// A slip in the arguments must not erase GlusterFS, which is still in use.
+fn check_direction(hosts: &Hosts) -> anyhow::Result<()> {
+    // The mount has cached attributes from before the last changes, which another mount has made.
+    hosts.on("client1", &format!("umount /mnt/old && {MOUNT_OLD}"))?;
+    let before = census(hosts, "/mnt/old")?;
+    let must_refuse = |arguments: &str, reason: &str| {
+        let message = hosts.run("client1", &format!("brickfs-gluster-copy {arguments}"))?.refused(1)?;
+        ensure!(message.contains(reason), "{arguments}: {message}");
+        Ok(())
+    };
+    hosts.on("client1", "rm -r /mnt/new/many")?;
+    must_refuse("copy /mnt/new /mnt/old", "would overwrite GlusterFS")?;
+    must_refuse("repair /mnt/new /mnt/old", "would overwrite GlusterFS")?;
+    must_refuse("--back copy /mnt/old /mnt/new", "name the BrickFS volume first")?;
+    hosts.on("client1", "find /mnt/new -mindepth 1 -delete")?;
+    must_refuse("--back copy /mnt/new /mnt/old", "is empty")?;
+    let changes = differences(&before, &census(hosts, "/mnt/old")?);
+    ensure!(changes.is_empty(), "a refused copy has changed the old volume: {changes:#?}");
+    Ok(())
+}
+
 /// In each of these cases, plain rsync would lose data and then find no difference.
 fn check_guards(hosts: &Hosts) -> anyhow::Result<()> {
     let tool = |action: &str| hosts.run("client1", &format!("brickfs-gluster-copy {action} /mnt/old /mnt/new"));
@@ -102,6 +127,7 @@ fn migrate(hosts: &Hosts, goes_back_once: bool) -> anyhow::Result<()> {
     let run = |steps: &[&Section]| steps.iter().try_for_each(|section| run_section(hosts, section, &["node4"]));
     run(&[prepare, free, copy])?;
     if goes_back_once {
+        check_direction(hosts)?;
         check_guards(hosts)?;
         run(&[switch, back])?;
         wait_for_heals(hosts)?;
@@ -123,8 +149,7 @@ fn migrate(hosts: &Hosts, goes_back_once: bool) -> anyhow::Result<()> {
     hosts.on("node1", "brickctl volume start data")?;
     hosts.on("client1", "mount -t brickfs node1,node2,node3:/data /mnt/data")?;
     let after = census(hosts, "/mnt/data")?;
-    let differences: Vec<_> =
-        before.iter().chain(&after).filter(|it| before.contains(it) != after.contains(it)).collect();
+    let differences = differences(&before, &after);
     ensure!(differences.is_empty(), "{differences:#?}");
     Ok(())
 }
