@@ -340,7 +340,7 @@ fn prepare_edge(
         let was_copy = verdict == Verdict::Damaged && is_intact_copy(ledger, gfid, piece, &before);
         patches::note(ledger, (gfid, piece), edit.changed(size), before, &edited)?;
         let length = length_in(&only(piece), edit.size_after(size));
-        if ledger.header.state.patches.replace_all_of(gfid, piece, length, &edited) {
+        if ledger.header.state.patches.is_fully_rewritten(gfid, piece, length, &edited) {
             verdict = Verdict::Good;
         } else if was_copy && !is_intact_copy(ledger, gfid, piece, &edited) {
             // There may be no room for a patch, or the patch may begin before the copy was made.

@@ -42,7 +42,7 @@ enum Accuracy {
     /// A change has failed, or another process has made the patch. It may have been rebuilt from damaged data.
     #[default]
     Uncertain,
-    /// It has, if the running change succeeds.
+    /// It becomes exact if the running change succeeds.
     Pending,
     Exact,
 }
@@ -143,8 +143,8 @@ impl Patches {
         }
     }
 
-    /// Whether that change and the earlier ones replace all `length` bytes of the piece, and `content` still has them.
-    pub fn replace_all_of(&self, gfid: &Gfid, piece: u64, length: u64, content: &[u8]) -> bool {
+    /// Whether the pending change and the earlier ones replace all `length` bytes of the piece, and `content` still has them.
+    pub fn is_fully_rewritten(&self, gfid: &Gfid, piece: u64, length: u64, content: &[u8]) -> bool {
         self.0.get(&(gfid.0, piece)).is_some_and(|(Undo { changed, details, accuracy, .. }, _)| {
             *accuracy == Accuracy::Pending && changed.covers(0..length) && details.written == content
         })

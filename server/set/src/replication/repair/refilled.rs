@@ -16,10 +16,10 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// For so long after a replica has opened, it waits for a refilled brick that does not answer. To wait until that brick is in
+/// How long after it has opened a replica waits for a refilled brick that does not answer. Waiting until that brick is in
 /// sync would make a lone replica refuse its last writes for the whole refill.
 const START_PATIENCE: Duration = Duration::from_secs(30);
-/// For so long a repair repeats a query that a connected brick has not answered.
+/// How long a repair repeats a query that a connected brick has not answered.
 const QUERY_PATIENCE: Duration = Duration::from_secs(2);
 
 /// What the refilled bricks contribute to a repair.
