@@ -1,6 +1,7 @@
 //! Scripted tests of the namespace protocol, of recovery and of resizing.
 
 mod backup_reads;
+mod change_counters;
 mod checksums;
 mod common_outages;
 mod comparisons;

@@ -3,13 +3,13 @@
 //!
 //! The files that were opened most recently have a counter each. The others share a fixed number, so a change of another
 //! file can cause a false alarm for them. Changes are numbered across all counters, so none is missed when a file gets or
-//! loses its own.
+//! loses its own. A deleted file loses its own at once, so temporary files neither fill the table nor displace others.
 
 use super::Rule;
 use crate::SetEngine;
 use crate::commit::Change;
 use brickfs_common::ids::{ClientId, Gfid};
-use brickfs_records::effect::{Effect, Step};
+use brickfs_records::effect::{Effect, Item, Old, Rest, Step};
 use brickfs_records::handover::HandoverStep;
 use lru::LruCache;
 use std::collections::HashMap;
@@ -91,6 +91,33 @@ pub(crate) fn count_change(set: &mut SetEngine, client: Option<ClientId>, effect
     for gfid in files.filter(|gfid| Some(*gfid) != object).chain(object) {
         set.admission.changers.note(client.unwrap_or(ClientId([0; 16])), &Gfid(gfid));
     }
+    for gfid in effect.steps.iter().flat_map(removed_objects) {
+        set.admission.changers.own.pop(&Gfid(gfid));
+    }
+}
+
+/// The objects that are no longer on this set after a step.
+fn removed_objects(step: &Step) -> Vec<[u8; 16]> {
+    let if_gone = |gfid: &[u8; 16], rest: &Option<Rest>| (*rest == Some(Rest::Gone)).then_some(*gfid);
+    match step {
+        Step::Unlink { gfid, rest: Rest::Gone, .. }
+        | Step::Move { replaced: Some((gfid, Rest::Gone)), .. }
+        | Step::DeleteOrphan { gfid }
+        | Step::Handover(HandoverStep::Depart { gfid: Gfid(gfid), .. }) => vec![*gfid],
+        Step::Finish { items, rests, .. } => std::iter::zip(items, rests)
+            .filter_map(|(item, rest)| match item {
+                Item::Name { old: Old::Native(gfid, _), .. } | Item::Drop { gfid, .. } => if_gone(gfid, rest),
+                _ => None,
+            })
+            .collect(),
+        Step::Release { parked, .. } => parked.iter().filter_map(|(_, gfid, rest)| if_gone(gfid, rest)).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// How many files of this set have a counter of their own.
+pub fn own_counters(set: &SetEngine) -> usize {
+    set.admission.changers.own.len()
 }
 
 /// The value of `FopReply::others` for a file of this set.
