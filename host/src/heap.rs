@@ -18,6 +18,24 @@ pub fn fix_thresholds() {
     }
 }
 
+/// Limits the number of arenas to two per core, instead of eight. Call it before starting threads.
+///
+/// Once all arenas exist, glibc gives each new thread the next one in turn. Threads come and go under load, and each arena
+/// that has served requests keeps about 2 MiB that `give_back` cannot return.
+#[allow(unsafe_code)] // neither std nor rustix has it
+pub fn limit_arenas() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it takes no pointer, and only sets a parameter of the allocator.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, libc::c_int::try_from(2 * cores()).unwrap_or(libc::c_int::MAX));
+    }
+}
+
+#[cfg(target_env = "gnu")]
+fn cores() -> usize {
+    thread::available_parallelism().map_or(1, usize::from)
+}
+
 /// Takes milliseconds after a large table was freed, and delays threads that allocate meanwhile.
 #[allow(unsafe_code)] // neither std nor rustix has it
 pub fn give_back() {
@@ -30,8 +48,8 @@ pub fn give_back() {
 
 /// Calls `give_back` from a new thread until the process ends.
 ///
-/// glibc has an arena for each thread, up to eight per core. A cache whose owner moves between threads would otherwise leave
-/// its full size behind in each of them.
+/// glibc spreads threads over several arenas. A cache whose owner moves between threads would otherwise leave its full size
+/// behind in each of them.
 pub fn give_back_every(interval: Duration) -> io::Result<()> {
     let run = move || {
         loop {
@@ -65,6 +83,27 @@ mod tests {
         thread::spawn(|| (0..3).for_each(|_| drop(black_box(vec![1_u8; 24 << 20])))).join().unwrap();
         give_back();
         assert!(resident_mib() < before_mib + 12, "{before_mib} MiB have become {}", resident_mib());
+    }
+
+    #[test]
+    fn many_threads_share_two_arenas_per_core() {
+        /// Each arena of a thread begins at a multiple of 64 MiB.
+        const ARENA_BITS: u32 = 26;
+        let _turn = TURN.lock();
+        limit_arenas();
+        let count = 8 * cores();
+        let all_started = std::sync::Barrier::new(count);
+        let arena_of_thread = || {
+            let block = black_box(vec![1_u8; 4096]);
+            all_started.wait();
+            block.as_ptr().addr() >> ARENA_BITS
+        };
+        let arenas: std::collections::BTreeSet<usize> = thread::scope(|scope| {
+            let threads: Vec<_> = (0..count).map(|_| scope.spawn(arena_of_thread)).collect();
+            threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        });
+        // The main arena is not aligned, so it may count twice.
+        assert!(arenas.len() <= 2 * cores() + 1, "{} arenas for {} cores", arenas.len(), cores());
     }
 
     #[test]

@@ -84,6 +84,7 @@ enum End {
 
 fn serve_until_stopped(config: &Config) -> anyhow::Result<()> {
     heap::fix_thresholds();
+    heap::limit_arenas();
     start_log(&config.log)?;
     open_files::prepare();
     heap::give_back_every(HEAP_TRIM_INTERVAL).context("cannot start a thread")?;
