@@ -38,6 +38,7 @@ fn an_old_kernel_gets_enomem_for_the_names_that_it_has_cached() {
 }
 
 #[test]
-fn a_new_kernel_gets_the_real_error_and_keeps_the_inner_mount() {
-    case(&[MOUNT, &[Need::Linux(7, 3)]].concat(), |case| deny_lookups(&Site::start(case, 1, 1)?, &[], libc::EACCES));
+fn the_running_kernel_keeps_the_inner_mount_and_gets_the_real_error_from_linux_7_3() {
+    let expected = if Need::Linux(7, 3).what_lacks().is_none() { libc::EACCES } else { libc::ENOMEM };
+    case(MOUNT, |case| deny_lookups(&Site::start(case, 1, 1)?, &[], expected));
 }
