@@ -22,6 +22,7 @@ pub mod launcher;
 pub mod lease;
 pub mod load;
 pub mod locks;
+mod loop_device;
 pub mod loop_fs;
 pub mod machine;
 pub mod mapping;

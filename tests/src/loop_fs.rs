@@ -1,13 +1,17 @@
 //! File systems of their own on loop devices, which can lose power: what was not written to the device is gone.
 
 use crate::at::At as _;
+use crate::loop_device;
+use crate::needs::Need;
 use crate::run::run;
 use crate::write_cache::WriteCache;
+use rustix::fs::StatVfsMountFlags;
 use rustix::mount::UnmountFlags;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::SystemTime;
 
 /// Which file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -120,10 +124,34 @@ impl LoopFs {
     }
 
     /// The power goes: nothing more reaches the device, and everything on it fails from now on.
+    /// Before Linux 6.19, a btrfs still answers reads from its cache.
     pub fn lose_power(&self) -> anyhow::Result<()> {
+        if self.can_shut_down() { self.shut_down("shutdown") } else { self.disconnect() }
+    }
+
+    /// The same just after a commit of the journal.
+    pub fn commit_and_lose_power(&self) -> anyhow::Result<()> {
+        if self.can_shut_down() { self.shut_down("shutdown -f") } else { self.sync().and_then(|()| self.disconnect()) }
+    }
+
+    fn can_shut_down(&self) -> bool {
+        self.kind != Kind::Btrfs || Need::Linux(6, 19).what_lacks().is_none()
+    }
+
+    fn shut_down(&self, command: &str) -> anyhow::Result<()> {
         let mut xfs_io = Command::new("xfs_io");
-        xfs_io.args(["-x", "-c", "shutdown"]).arg(&self.point).env("PATH", sbin_path());
+        xfs_io.args(["-x", "-c", command]).arg(&self.point).env("PATH", sbin_path());
         run(&mut xfs_io)?.ok().map(|_| ())
+    }
+
+    /// Takes the device from a btrfs, and makes a commit fail. It then writes nothing more, even if the device returns.
+    fn disconnect(&self) -> anyhow::Result<()> {
+        let root = File::open(&self.point).at(&self.point)?;
+        loop_device::disconnect(Path::new(&self.device))?;
+        let results = (root.set_modified(SystemTime::now()), rustix::fs::syncfs(&root));
+        let is_read_only = rustix::fs::fstatvfs(&root)?.f_flag.contains(StatVfsMountFlags::RDONLY);
+        anyhow::ensure!(is_read_only, "{} is still writable without its device: {results:?}", self.point.display());
+        Ok(())
     }
 
     /// The power is back: mounts what the device has.
@@ -134,6 +162,9 @@ impl LoopFs {
     /// Unmounts it, passes the path of its device to `work`, and mounts it again.
     pub fn while_unmounted<T>(&self, work: impl FnOnce(&str) -> anyhow::Result<T>) -> anyhow::Result<T> {
         rustix::mount::unmount(&self.point, UnmountFlags::NOFOLLOW).at(&self.point)?;
+        if !self.can_shut_down() {
+            loop_device::reconnect(Path::new(&self.device))?;
+        }
         let result = work(&self.device)?;
         self.mount().map(|()| result)
     }

@@ -54,8 +54,6 @@ pub const LOOP_MOUNT: &[Need] = &[
 ];
 /// What a test with bricks on btrfs needs besides `LOOP_MOUNT`.
 pub const BTRFS: &[Need] = &[Need::Program("mkfs.btrfs")];
-/// The same if they lose power, which takes the shutdown ioctl.
-pub const BTRFS_SHUTDOWN: &[Need] = &[Need::Program("mkfs.btrfs"), Need::Linux(6, 19)];
 /// What a test with a mount and a disk that hangs needs.
 pub const HANGING_DISK: &[Need] = &[
     Need::Root,

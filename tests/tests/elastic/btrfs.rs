@@ -10,7 +10,7 @@ use brickfs_tests::data::{Checker, HandOver, Traits};
 use brickfs_tests::fsx::Load;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::machine::{Machine, all_disks, the_disk};
-use brickfs_tests::needs::{BTRFS, BTRFS_SHUTDOWN, LOOP_MOUNT, Need, is_soak};
+use brickfs_tests::needs::{BTRFS, LOOP_MOUNT, Need, is_soak};
 use brickfs_tests::nodes::{Nodes, VOLUME};
 use brickfs_tests::pjdfstest::{Part, Suite};
 use brickfs_tests::power::{MachineKind, lose_power_on_each};
@@ -160,52 +160,71 @@ fn count() -> u64 {
     if is_soak() { 10 } else { 2 }
 }
 
+/// The tests of power losses would prove nothing if unsynced data reached the disk.
 #[test]
-fn synced_data_survives_power_losses() {
-    let kinds = if is_soak() { MACHINES.len() } else { 1 };
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| {
-        lose_power_on_each(case, &MACHINES[..kinds], count(), tellers::rounds)
+fn a_power_loss_takes_unsynced_changes_and_refuses_new_ones() {
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| {
+        let disk = LoopFs::make(&case.in_memory()?, "disk", Kind::Btrfs, 400)?;
+        let [synced, unsynced] = ["synced", "unsynced"].map(|name| disk.path().join(name));
+        fs::write(&synced, "old").and_then(|()| File::open(&synced)?.sync_all())?;
+        fs::write(&synced, "new").and_then(|()| fs::write(&unsynced, "new"))?;
+        disk.lose_power()?;
+        ensure!(fs::create_dir(disk.path().join("late")).is_err());
+        disk.mount_again()?;
+        ensure!(fs::read(&synced)? == b"old" && !unsynced.exists());
+
+        fs::create_dir(&unsynced)?;
+        disk.commit_and_lose_power()?;
+        disk.mount_again()?;
+        ensure!(unsynced.exists(), "a committed change is lost");
+        Ok(())
     });
 }
 
 #[test]
+fn synced_data_survives_power_losses() {
+    let kinds = if is_soak() { MACHINES.len() } else { 1 };
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &MACHINES[..kinds], count(), tellers::rounds));
+}
+
+#[test]
 fn synced_data_survives_a_power_loss_of_one_disk() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &MACHINES[1..], 1, tellers::rounds));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &MACHINES[1..], 1, tellers::rounds));
 }
 
 #[test]
 fn renamed_files_survive_a_power_loss() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &MACHINES, 1, movers::rounds));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &MACHINES, 1, movers::rounds));
 }
 
 #[test]
 fn soak_renamed_files_survive_power_losses() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &MACHINES, count(), movers::rounds));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &MACHINES, count(), movers::rounds));
 }
 
 #[test]
 fn synced_data_survives_a_power_loss_of_nodes() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &CLUSTERS, 1, tellers::rounds));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &CLUSTERS, 1, tellers::rounds));
 }
 
 #[test]
 fn soak_synced_data_survives_power_losses_of_nodes() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &CLUSTERS, count(), tellers::rounds));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &CLUSTERS, count(), tellers::rounds));
 }
 
 #[test]
 fn files_renamed_between_nodes_survive_a_power_loss() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &CLUSTERS, 1, movers::rounds));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &CLUSTERS, 1, movers::rounds));
 }
 
 #[test]
 fn soak_files_renamed_between_nodes_survive_power_losses() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| lose_power_on_each(case, &CLUSTERS, count(), movers::rounds));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| lose_power_on_each(case, &CLUSTERS, count(), movers::rounds));
 }
 
 #[test]
 fn fsync_covers_the_directories_above_a_file() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| {
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| {
         let (mut pool, disk) = start(case, 1, 400)?;
         let mount = pool.mount("mount")?;
         make_files(mount.path(), "old", 1, 100)?;

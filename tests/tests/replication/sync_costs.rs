@@ -6,7 +6,7 @@ use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
-use brickfs_tests::needs::{BTRFS, BTRFS_SHUTDOWN, LOOP_MOUNT, Need};
+use brickfs_tests::needs::{BTRFS, LOOP_MOUNT, Need};
 use brickfs_tests::scrub::Scrub;
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -245,12 +245,12 @@ fn deliver_on_three_sets(case: &Case, replicas: usize) -> anyhow::Result<()> {
 
 #[test]
 fn syncs_on_several_sets_are_durable_and_flush_no_file_system() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| deliver_on_three_sets(case, 2));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| deliver_on_three_sets(case, 2));
 }
 
 #[test]
 fn syncs_without_replicas_are_durable_and_flush_no_file_system() {
-    case(&[LOOP_MOUNT, BTRFS_SHUTDOWN].concat(), |case| deliver_on_three_sets(case, 1));
+    case(&[LOOP_MOUNT, BTRFS].concat(), |case| deliver_on_three_sets(case, 1));
 }
 
 #[test]

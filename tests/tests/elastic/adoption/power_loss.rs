@@ -5,7 +5,7 @@ use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case, long_case, say};
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::loop_fs::Kind;
-use brickfs_tests::needs::BTRFS_SHUTDOWN;
+use brickfs_tests::needs::BTRFS;
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::{program, shell};
 use rand::Rng as _;
@@ -72,7 +72,7 @@ fn run_until(bench: &mut Bench, tree: &Path, point: Point<'_>) -> anyhow::Result
 /// With `keeps_journal`, the disk has every change up to this moment. Otherwise it has lost those since its last commit.
 fn lose_power(bench: &mut Bench, keeps_journal: bool) -> anyhow::Result<()> {
     match keeps_journal {
-        true => _ = shell(r#"PATH="$PATH:/usr/sbin" xfs_io -x -c 'shutdown -f' "$1""#, &[&bench.disk.path()])?.ok()?,
+        true => bench.disk.commit_and_lose_power()?,
         false => bench.disk.lose_power()?,
     }
     bench.disk.mount_again()?;
@@ -158,7 +158,7 @@ fn a_power_loss_while_special_files_are_replaced_keeps_their_links_and_the_direc
 
 #[test]
 fn an_adoption_resumes_after_power_losses_on_btrfs_and_ext4() {
-    case(&[NEEDS, BTRFS_SHUTDOWN].concat(), |case| {
+    case(&[NEEDS, BTRFS].concat(), |case| {
         for kind in [Kind::Btrfs, Kind::Ext4] {
             let (calls, only_the_second) = (["linkat", "renameat", "syncfs"], |last| (last == 0).then_some(2));
             let losses = before_calls(&mut Bench::new(case, kind, 1)?, (&calls, only_the_second), small_tree)?;
@@ -177,7 +177,7 @@ fn before_every_call(case: &Case, kind: Kind) -> anyhow::Result<()> {
 
 #[test]
 fn soak_an_adoption_resumes_after_a_power_loss_before_any_call() {
-    long_case(&[NEEDS, BTRFS_SHUTDOWN].concat(), None, Duration::from_secs(1800), |case| {
+    long_case(&[NEEDS, BTRFS].concat(), None, Duration::from_secs(1800), |case| {
         [Kind::Xfs, Kind::Btrfs, Kind::Ext4].into_iter().try_for_each(|kind| before_every_call(case, kind))
     });
 }

@@ -17,7 +17,7 @@ mod volume;
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, long_case, say};
-use brickfs_tests::needs::{BTRFS_SHUTDOWN, LOOP_MOUNT, Need, is_soak};
+use brickfs_tests::needs::{BTRFS, LOOP_MOUNT, Need, is_soak};
 use checks::Snapshots;
 use diagnosis::Diagnosis;
 use events::Event;
@@ -41,8 +41,7 @@ fn a_volume_outlasts_random_operator_events() -> anyhow::Result<()> {
     let listed: Option<Vec<Event>> = setting("LIFETIME_EVENTS")
         .map(|text| text.split(',').map(Event::named).collect::<anyhow::Result<_>>())
         .transpose()?;
-    let needs =
-        [LOOP_MOUNT, BTRFS_SHUTDOWN, &["sqlite3", "fsfreeze", "xfs_db", "xfs_repair"].map(Need::Program)].concat();
+    let needs = [LOOP_MOUNT, BTRFS, &["sqlite3", "fsfreeze", "xfs_db", "xfs_repair"].map(Need::Program)].concat();
     long_case(&needs, (!is_soak()).then_some(CI_SEED), duration, |case| live(case, duration, listed));
     Ok(())
 }
