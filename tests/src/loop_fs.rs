@@ -129,7 +129,7 @@ impl LoopFs {
         if self.can_shut_down() { self.shut_down("shutdown") } else { self.disconnect() }
     }
 
-    /// The same just after a commit of the journal.
+    /// Commits the journal, and then loses power.
     pub fn commit_and_lose_power(&self) -> anyhow::Result<()> {
         if self.can_shut_down() { self.shut_down("shutdown -f") } else { self.sync().and_then(|()| self.disconnect()) }
     }
@@ -144,10 +144,12 @@ impl LoopFs {
         run(&mut xfs_io)?.ok().map(|_| ())
     }
 
-    /// Takes the device from a btrfs, and makes a commit fail. It then writes nothing more, even if the device returns.
+    /// Disconnects the device of a btrfs and forces a commit. The failed commit makes the btrfs read-only, so it writes
+    /// nothing when the device is reconnected.
     fn disconnect(&self) -> anyhow::Result<()> {
         let root = File::open(&self.point).at(&self.point)?;
         loop_device::disconnect(Path::new(&self.device))?;
+        // Either call may fail, as intended. Only the read-only state shows that the commit has failed.
         let results = (root.set_modified(SystemTime::now()), rustix::fs::syncfs(&root));
         let is_read_only = rustix::fs::fstatvfs(&root)?.f_flag.contains(StatVfsMountFlags::RDONLY);
         anyhow::ensure!(is_read_only, "{} is still writable without its device: {results:?}", self.point.display());
