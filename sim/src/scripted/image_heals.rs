@@ -191,3 +191,25 @@ fn a_holder_with_a_read_only_disk_gives_its_image() {
         assert_eq!(verified(stage, (1, number), file, 0), Some(7));
     });
 }
+
+#[test]
+fn an_unfinished_image_is_deleted_when_its_last_source_is_lost() {
+    for restarts in [false, true] {
+        with_absent_replica(2, |stage| {
+            make_file(stage, ROOT, 1);
+            let number = take_snapshot(stage);
+            let copying = stage.lose(peer!(Image(_)));
+            stage.boot(1);
+            stage.until_caught(copying);
+            let images = || stage.cluster.nodes[1].disks.lock().images(SetId(0));
+            assert_eq!(images(), [number].into());
+            if restarts {
+                stage.kill(1);
+            }
+            let brick = stage.map().sets[0].members[0].brick;
+            stage.command(manager::snapshot(&stage.cluster, SnapshotAction::Lost { number, brick }));
+            stage.boot(1);
+            stage.until(|| images().is_empty());
+        });
+    }
+}

@@ -43,10 +43,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(86_400);
 /// The time for a committed command to reach this node.
 const COMMIT_DELAY: Duration = Duration::from_millis(100);
 
-/// Starts the job on each brick that needs it. Call it every second.
+/// Starts the job on each brick that needs it. Call it every second; it waits for disks.
 pub fn tick(volume: &Volume, propose: &Propose) {
     let is_upgraded = volume.world().cluster_version() >= CLUSTER_VERSION_0_4;
     let Some(state) = volume.world().volume_state().filter(|it| is_upgraded && it.started) else { return };
+    discard_abandoned(volume, &state);
     let site = |engine: &SetEngine| {
         let (set, (brick, incarnation)) = (engine.id(), engine.replaceable_brick()?);
         let member =
@@ -62,6 +63,28 @@ pub fn tick(volume: &Volume, propose: &Propose) {
     };
     let sites: Vec<Site> = volume.lock().bricks().filter_map(|engine| site(engine)).collect();
     sites.into_iter().for_each(|site| volume.world().run_apart("brick-image-heal", Box::pin(site.run())));
+}
+
+/// Deletes the unfinished images that no job will complete, as when the set has lost its last image of that snapshot.
+/// Only `tick` starts the job, so none can open such an image meanwhile.
+fn discard_abandoned(volume: &Volume, state: &VolumeState) {
+    if state.snapshots.all.is_empty() {
+        return;
+    }
+    let idle = |engine: &SetEngine| {
+        let set = state.map.sets.get(usize::from(engine.id().0))?;
+        let member = engine.replaceable_brick().map_or(set.members.first(), |(brick, _)| set.member(brick))?;
+        (!engine.jobs().is_running(JobKind::ImageHeal)).then_some((set.id, member))
+    };
+    let bricks: Vec<_> = volume.lock().bricks().filter_map(|engine| idle(engine)).collect();
+    for (set, member) in bricks {
+        let missing = missing(state, set, member);
+        // The images of deleted snapshots are collected with the finished ones.
+        let is_kept = |number| state.snapshots.is_garbage(number) || missing.iter().any(|it| it.number == number);
+        if let Err(error) = partial::discard_all_but(Path::new(&member.path), is_kept) {
+            tracing::debug!(brick = member.path, "cannot delete an unfinished image yet: {error}");
+        }
+    }
 }
 
 /// The brick, for as long as it stays open and caught up.

@@ -63,6 +63,12 @@ pub fn discard(brick: &Path, number: u64) -> io::Result<()> {
     }
 }
 
+/// Deletes the unfinished images of a brick on which none is open, except those to keep.
+pub fn discard_all_but(brick: &Path, is_kept: impl Fn(u64) -> bool) -> io::Result<()> {
+    let numbers = images::numbered(brick.join(HEALING_DIR))?.into_iter().map(|(number, _)| number);
+    numbers.filter(|number| !is_kept(*number)).try_for_each(|number| discard(brick, number))
+}
+
 impl Partial {
     /// Continues the image from its saved position, or begins it.
     pub fn open(brick: &Path, number: u64, identity: &BrickIdentity, now: Timestamp) -> anyhow::Result<Partial> {
