@@ -201,6 +201,12 @@ impl Disks {
         self.corrupted.push((gfid, offset - offset % content::PAGE_BYTES));
     }
 
+    /// Makes the inode of an object unreadable, or repairs it.
+    pub fn set_unreadable(&mut self, set: SetId, gfid: Gfid, is_unreadable: bool) {
+        let number = self.fs(set).inodes[&gfid].number;
+        self.inodes[number].is_unreadable = is_unreadable;
+    }
+
     /// Makes every attempt to open a file of a set's brick fail with this error, or ends that.
     pub fn fail_opens(&mut self, set: SetId, gfid: Gfid, error: Option<Errno>) {
         let number = self.fs(set).inodes[&gfid].number;
