@@ -14,7 +14,7 @@ use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_common::volume_spec::has_checksums;
 use brickfs_records::effect::Place;
 use brickfs_records::findings::Finding;
-use brickfs_replication::heal::agreement::{exists_anywhere, majority};
+use brickfs_replication::heal::agreement::{exists_anywhere, is_nothing, majority};
 use brickfs_replication::heal::verdict::{KeyState, TOO_MUCH_DATA, find_differences};
 use brickfs_replication::key::Key;
 use brickfs_set::Stop;
@@ -150,12 +150,19 @@ pub async fn check_gone(site: Site<'_>, gfid: Gfid) -> Result<(), Refused> {
 /// Answers `Call::LocateOnReplicas`.
 pub async fn locate_on_replicas(site: Site<'_>, gfid: Gfid) -> Result<Presence, Stop> {
     let states = query(site, vec![Key::Object { gfid }], BUSY_PATIENCE).await?.pop().unwrap_or_default();
-    Ok(match exists_anywhere(&states) {
+    // A replica that cannot read the object may have it.
+    Ok(match states.iter().any(|(_, state)| !is_nothing(state)) {
         false => Presence::Absent,
         // The primary has it too: it has just been healed, or is the staged file of an aborted move.
         true if exists_anywhere(&states[..1]) => Presence::InTransit,
         true => Presence::Copy,
     })
+}
+
+/// Whether any in-sync replica has a readable entry of this name. False if the volume has no replicas.
+pub async fn can_any_replica_read(site: Site<'_>, place: &Place) -> Result<bool, Stop> {
+    let key = Key::Entry { parent: place.parent(), name: place.name.clone() };
+    Ok(query(site, vec![key], PATIENCE).await?.iter().any(|states| exists_anywhere(states)))
 }
 
 /// The replicas' states of each key, the primary's first. Empty if the volume has no replicas.

@@ -8,7 +8,7 @@
 use super::calls::{Call, Presence, Reply};
 use super::driver::WAIT;
 use super::walk::{Position, Walk};
-use super::{Site, ask, cause_of, flush, live_sets, owner, steps};
+use super::{Site, agreement, ask, cause_of, flush, live_sets, owner, steps};
 use crate::checkpoints::Checkpoints;
 use crate::{PeerCall, PeerReply};
 use brickfs_common::cluster::map::VolumeMap;
@@ -19,6 +19,7 @@ use brickfs_jobs::{Job, Step, Task};
 use brickfs_records::effect::{Claim, Old, Place};
 use brickfs_records::handover::HandoverStep;
 use brickfs_set::Stop;
+use brickfs_set::replication::conflicts;
 use brickfs_store::limit::Limit;
 use brickfs_store::walker::Area;
 use futures::future::{join_all, try_join_all};
@@ -60,6 +61,8 @@ pub struct Sweep<'a> {
     lives: Vec<u64>,
     /// The last checkpoint before a damaged name. No later one is saved, because the next primary may be able to read it.
     before_damage: Option<(Stage, Position)>,
+    /// The last name that only another replica could read.
+    awaited: Option<Place>,
 }
 
 impl<'a> Sweep<'a> {
@@ -79,6 +82,7 @@ impl<'a> Sweep<'a> {
             durable,
             lives: Vec::new(),
             before_damage: None,
+            awaited: None,
         }
     }
 
@@ -98,7 +102,7 @@ impl<'a> Sweep<'a> {
         match self.stage {
             Stage::Names if self.walk.is_over() => return Ok(Step::Done),
             Stage::Names => {
-                let count = self.find_moved()?;
+                let count = self.find_moved().await?;
                 self.checkpoints.count(count);
                 job.count(count as u64, 0);
                 job.set_progress(self.walk.progress());
@@ -131,7 +135,7 @@ impl<'a> Sweep<'a> {
     }
 
     /// Looks at the next names, and returns how many. Only those in moved slots are read.
-    fn find_moved(&mut self) -> Result<usize, Stop> {
+    async fn find_moved(&mut self) -> Result<usize, Stop> {
         let (site, map, before) = (self.site, self.map, self.walk.position());
         let Some((parent, mut names)) = self.walk.names(site)? else { return Ok(0) };
         let new_owner = |name: &[u8]| {
@@ -142,20 +146,47 @@ impl<'a> Sweep<'a> {
         };
         let count = names.len();
         names.retain(|name| new_owner(name).is_some());
-        let natives = self.walk.natives(site, parent, names).and_then(|natives| {
-            let passing =
-                natives.iter().filter_map(|(_, meta)| meta.as_ref().err().copied()).find(|it| !is_damage(*it));
-            passing.map_or(Ok(natives), Err)
-        });
-        for (place, meta) in natives.inspect_err(|_| self.go_to((self.stage, before)))? {
-            if meta.is_err() && self.before_damage.is_none() {
-                self.before_damage = Some(self.durable.clone());
-            }
-            // A damaged name has been reported, and leads nowhere under either layout.
-            let (Ok(meta), Some((owner, name))) = (meta, new_owner(&place.name)) else { continue };
-            self.untold.push(Moved { owner, parent, name, claim: Claim { gfid: meta.gfid.0, home: site.set } });
+        let natives = self.read_names(parent, names).await.inspect_err(|_| self.go_to((self.stage, before)))?;
+        for (name, gfid) in natives {
+            let Some((owner, name)) = new_owner(&name) else { continue };
+            self.untold.push(Moved { owner, parent, name, claim: Claim { gfid: gfid.0, home: site.set } });
         }
         Ok(count)
+    }
+
+    /// Those of the names that are homed on the set, with their objects.
+    async fn read_names(&mut self, parent: Gfid, names: Vec<Vec<u8>>) -> Result<Vec<(Vec<u8>, Gfid)>, Stop> {
+        let mut readable = Vec::new();
+        for (place, meta) in self.walk.natives(self.site, parent, names)? {
+            match meta {
+                Ok(meta) => readable.push((place.name, meta.gfid)),
+                Err(error) if is_damage(error) => self.skip_damaged(place, error).await?,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(readable)
+    }
+
+    /// Succeeds if the sweep has to go on without a name, which its new owner will then deny. While another replica can
+    /// read the name, the sweep waits until that replica is the primary or a comparison has healed this one.
+    async fn skip_damaged(&mut self, place: Place, error: Stop) -> Result<(), Stop> {
+        let is_readable = agreement::can_any_replica_read(self.site, &place).await?;
+        self.site.with(|engine, _| {
+            let path = engine.store().shown_path(&place.parent(), &place.name);
+            if is_readable {
+                if self.awaited.replace(place.clone()) != Some(place) {
+                    tracing::warn!(set = %engine.id(), "the sweep waits for a readable copy of {path}: {error}");
+                    conflicts::note(engine);
+                }
+                return Err(error);
+            }
+            engine.store().report_damage(format!(
+                "{path} could not be read during a layout change ({error}), so lookups do not find it: repair it, then \
+                 run a rebalance"
+            ));
+            self.before_damage.get_or_insert_with(|| self.durable.clone());
+            Ok(())
+        })
     }
 
     /// Keeps the names whose owners cannot be told now.
