@@ -228,9 +228,11 @@ fn tell_homed(brick: &mut impl Brick, set: SetId, from: &Gfid) -> Result<Answer,
         found.extend(walker.step(PORTION_OBJECTS.get())?);
     }
     walker.warm(&found);
-    let homed = brick.each(&found, |store, Found { gfid, .. }| {
-        let attr = store.attr(gfid).ok().filter(|attr| attr.home == set && *gfid != Gfid::ROOT)?;
-        Some((*gfid, attr.nlink > 0))
+    let homed = brick.each(&found, |store, Found { gfid, area }| match store.attr(gfid) {
+        Ok(attr) => (attr.home == set && *gfid != Gfid::ROOT).then_some((*gfid, attr.nlink > 0)),
+        Err(Errno::ESTALE | Errno::ENOENT) => None,
+        // An unreadable file is still here. A drained brick keeps copies of directories, so those prove nothing.
+        Err(_) => (*area != Area::Dirs).then_some((*gfid, *area == Area::Files)),
     })?;
     Ok(Answer::Homed(homed.into_iter().flatten().collect(), walker.position()))
 }

@@ -368,16 +368,16 @@ impl Pass {
             (Ok(attr), None) if self.followed.remove(&gfid) => self.queue.push_back(candidate(map, &attr, Vec::new())?),
             (Ok(attr), None) => self.skip(site, &candidate(map, &attr, Vec::new())?, Refused::Busy),
             (Err(Errno::ESTALE | Errno::ENOENT), _) => {}
-            (Err(error), _) => {
-                let what = Candidate {
-                    gfid,
-                    places: Vec::new(),
-                    ..unreadable(site, Place { parent: gfid.0, name: Vec::new() })
-                };
-                self.skip(site, &what, Refused::Failed(error.into()));
-            }
+            (Err(error), _) => self.skip_unreadable(site, gfid, error),
         }
         Ok(())
+    }
+
+    /// Counts an object whose names are not known as left behind.
+    fn skip_unreadable(&mut self, site: Site<'_>, gfid: Gfid, error: Errno) {
+        let what =
+            Candidate { gfid, places: Vec::new(), ..unreadable(site, Place { parent: gfid.0, name: Vec::new() }) };
+        self.skip(site, &what, Refused::Failed(error.into()));
     }
 
     fn see_orphan(&mut self, site: Site<'_>, map: &VolumeMap, gfid: Gfid, is_leaving: bool) -> Result<(), Stop> {
@@ -385,6 +385,10 @@ impl Pass {
         let attr = match site.with(|engine, _| Ok(engine.store().attr(&gfid)))? {
             Ok(attr) if attr.home == site.set => attr,
             Err(error) if error != Errno::ESTALE && map.is_part(gfid) => return Err(error.into()),
+            Err(error) if error != Errno::ESTALE && is_leaving && is_open => {
+                self.skip_unreadable(site, gfid, error);
+                return Ok(());
+            }
             Ok(_) | Err(_) => return Ok(()),
         };
         let what = candidate(map, &attr, Vec::new())?;
