@@ -11,11 +11,14 @@ use std::collections::BTreeSet;
 
 /// Whether the staged file of a handover has been given names. The handover was committed then, even if its source
 /// has been lost since.
-pub(super) fn has_names(set: &mut SetEngine, tx: &TxId) -> bool {
+pub(super) fn has_names(set: &mut SetEngine, tx: &TxId) -> Result<bool, Errno> {
     let holding = set.held().get(tx).filter(|holding| !holding.is_finished);
     let arrival = holding.and_then(|holding| holding.items.iter().find_map(Item::arrival));
     let file = arrival.filter(|(_, it)| it.kind != Kind::Directory).map(|(gfid, _)| gfid);
-    file.is_some_and(|gfid| set.store.link_count(&gfid).is_ok_and(|n| n > 0))
+    match file.map(|gfid| set.store.link_count(&gfid)) {
+        None | Some(Err(Errno::ESTALE)) => Ok(false),
+        Some(count) => Ok(count? > 0),
+    }
 }
 
 /// The steps that a committed handover means for this set. They go before the step that finishes the transaction.

@@ -21,7 +21,7 @@ pub fn finish(
     is_committed: bool,
     items: &[Item],
 ) -> Result<(), Stop> {
-    let is_committed = is_committed || handover::has_names(set, tx);
+    let is_committed = is_committed || handover::has_names(set, tx)?;
     if is_committed {
         power_loss::hold_lost_parts(set, context, tx, items)?;
     } else if is_final(set, tx) {

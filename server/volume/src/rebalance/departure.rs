@@ -4,7 +4,8 @@
 use super::calls::{Call, Reply};
 use super::{Site, ask, flush, relink, steps};
 use brickfs_common::attr::{Kind, Timestamp};
-use brickfs_common::ids::{SetId, TxId};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_records::handover::HandoverStep;
 use brickfs_set::admission::transit::Withheld;
 use brickfs_set::leases::recalls;
@@ -22,9 +23,7 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
         return Ok(());
     }
     let step = match arrival.kind {
-        Kind::Directory if engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id()) => {
-            Some(HandoverStep::Redirect { gfid, home })
-        }
+        Kind::Directory if is_homed_here(engine, &gfid)? => Some(HandoverStep::Redirect { gfid, home }),
         Kind::Directory => None,
         _ => Some(HandoverStep::Depart { gfid, places: arrival.places.clone() }),
     };
@@ -40,6 +39,14 @@ pub(super) fn depart(engine: &mut SetEngine, now: Timestamp, tx: &TxId) -> Resul
     }
     engine.end_departure(*tx, gfid);
     Ok(())
+}
+
+/// Whether the object has yet to depart. An object that cannot be read may still be here, so that is an error.
+fn is_homed_here(engine: &mut SetEngine, gfid: &Gfid) -> Result<bool, Errno> {
+    match engine.store().meta(gfid) {
+        Err(Errno::ESTALE) => Ok(false),
+        meta => Ok(meta?.home == engine.id()),
+    }
 }
 
 /// Ends the departures that a restart, a failover or a failed flush has interrupted.
@@ -77,7 +84,7 @@ pub(super) async fn resume_one(site: Site<'_>, tx: TxId, to: SetId) -> Result<()
     site.with(|engine, now| {
         let committed = engine.coordinator().commitment(&tx).filter(|_| engine.transit().withheld.contains_key(&tx));
         let Some((_, gfid, _)) = committed.and_then(|it| it.handover()) else { return Ok(()) };
-        if !is_lost || !engine.store().meta(&gfid).is_ok_and(|meta| meta.home == engine.id()) {
+        if !is_lost || !is_homed_here(engine, &gfid)? {
             return depart(engine, now, &tx);
         }
         tracing::warn!(set = %engine.id(), %gfid, %to, "a move is cancelled, because its destination has lost the object");
