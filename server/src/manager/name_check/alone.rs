@@ -118,7 +118,7 @@ fn report_repair(engine: &mut SetEngine, due: &Due) {
 fn describe_loss(engine: &mut SetEngine, Found { gfid, area }: Found, is_replica: bool) -> Option<String> {
     if engine.held().concerns(&gfid)
         || engine.disk().is_orphan(&gfid)
-        || (is_replica && lost_file(engine, gfid).is_none())
+        || (is_replica && matches!(lost_file(engine, gfid), Ok(None)))
     {
         return None;
     }

@@ -35,7 +35,7 @@ pub async fn rescue(volume: &Volume, set: SetId, from: Place, meta: &Meta) -> Re
         let now = state.now();
         let engine = state.set(set)?;
         let is_unchanged = match from == NOWHERE {
-            true => nameless::lost_file(engine, meta.gfid).is_some(),
+            true => nameless::lost_file(engine, meta.gfid)?.is_some(),
             false => engine.store().bears(&meta.gfid, &from.parent(), &from.name)?,
         };
         if engine.held().concerns(&meta.gfid) || !is_unchanged {

@@ -37,7 +37,7 @@ pub(super) async fn check_file(volume: &Volume, set: SetId, gfid: Gfid) -> Resul
     let has_name = any_has_name(&answers);
     // Another replica has completed the removal.
     let is_deleted = answers.iter().any(|(_, states)| states.first().is_some_and(is_nothing));
-    let lost = lost_file(volume.lock().set(set)?, gfid).filter(|_| !has_name && !is_deleted);
+    let lost = lost_file(volume.lock().set(set)?, gfid)?.filter(|_| !has_name && !is_deleted);
     if let Some(meta) = lost
         && !has_moved(volume, set, gfid).await?
     {
@@ -69,12 +69,20 @@ fn any_has_name(answers: &Answers) -> bool {
 }
 
 /// The record of a file of this set that has data, and no link except its handle. A parked link belongs to a removal.
-pub fn lost_file(engine: &mut SetEngine, gfid: Gfid) -> Option<Meta> {
+pub fn lost_file(engine: &mut SetEngine, gfid: Gfid) -> Result<Option<Meta>, Errno> {
     let handle = engine.disk().path().join(DOT_DIR).join("handles").join(handle_path(&gfid));
-    let stat = fs::lstat(handle.as_path()).ok().filter(|stat| stat.st_nlink == 1)?;
-    let meta = engine.store().meta(&gfid).ok()?;
+    let stat = match fs::lstat(handle.as_path()).map_err(|error| Errno(error.raw_os_error())) {
+        Ok(stat) if stat.st_nlink == 1 => stat,
+        Ok(_) | Err(Errno::ENOENT) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let meta = match engine.store().meta(&gfid) {
+        Err(Errno::ESTALE) => return Ok(None),
+        meta => meta?,
+    };
     let has_data = stat.st_size > 0 || meta.flags & IS_STRIPED != 0;
-    (has_data && meta.kind == Kind::File && meta.home == engine.id() && meta.flags & IS_UNNAMED == 0).then_some(meta)
+    let is_lost = has_data && meta.kind == Kind::File && meta.home == engine.id() && meta.flags & IS_UNNAMED == 0;
+    Ok(is_lost.then_some(meta))
 }
 
 /// Whether a rebalance has given the file another home, so that this is the rest of its old copy.
