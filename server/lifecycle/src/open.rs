@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{BrickId, ClientId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::membership::lease::Lease;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::snapshot::split_name;
@@ -215,7 +215,11 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
         for engine in state.bricks() {
             match engine.disk().noted_clients() {
                 Ok(ids) => noted.extend(ids),
-                Err(error) => tracing::error!(set = %engine.id(), "cannot list the brick's clients: {error}"),
+                Err(error) => {
+                    tracing::error!(set = %engine.id(), "cannot list the brick's clients: {error}");
+                    // No client has this ID, so open files, locks and leases are kept for a whole grace period.
+                    noted.push(ClientId([0; 16]));
+                }
             }
         }
         leases::inherit(&mut state, &noted);
