@@ -24,6 +24,7 @@ use brickfs_set::admission::rules::stripes::is_resizing;
 use futures::future::{join_all, try_join_all};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 /// Files that share their flushes.
@@ -151,22 +152,38 @@ fn unused(state: &mut State, set: SetId, mut files: Vec<Gfid>) -> Vec<Gfid> {
     files
 }
 
+/// Frees the files whose parts can be found, and then returns a disk error that has hidden those of another one.
 async fn reap(volume: &Volume, stripes: Stripes, set: SetId, batch: &[Gfid]) -> Result<(), Stop> {
     let life = volume.lock().set(set)?.life();
-    let find = async |gfid: &Gfid| {
-        let home = Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } };
-        let turn = volume.shared.stripe_turns.of(*gfid).try_lock_owned().ok()?;
-        if is_resizing(volume.lock().set(set).ok()?, gfid) {
-            // As long as the intent is stored, a late call can create a part (`creation`).
-            drop(turn);
-            home.complete_later();
-            return None;
-        }
-        unnamed::forbid_link(&mut volume.lock(), home.file).ok()?;
-        let parts = pieces::find_parts(volume, stripes, home.file).await.ok()?;
-        Some((home, turn, parts.iter().flatten().map(pieces::Found::object).collect::<Vec<ObjectRef>>()))
-    };
-    let found: Vec<_> = join_all(batch.iter().map(find)).await.into_iter().flatten().collect();
+    let find = |gfid: &Gfid| find(Home { volume: volume.clone(), stripes, file: ObjectRef { gfid: *gfid, home: set } });
+    let results = join_all(batch.iter().map(find)).await;
+    // Other errors pass by themselves: a set is down, or the file has moved or has got a name.
+    let is_of_disk = |error: &Stop| matches!(error, Stop::Failed(errno) if errno.is_of_disk());
+    let failure = results.iter().filter_map(|it| it.as_ref().err().copied()).find(is_of_disk);
+    let found = Vec::from_iter(results.into_iter().flatten().flatten());
+    free(volume, stripes, (set, life), &found).await?;
+    failure.map_or(Ok(()), Err)
+}
+
+/// A deleted file, its turn, and its parts.
+type Doomed = (Home, OwnedMutexGuard<()>, Vec<ObjectRef>);
+
+/// `None` if the file is busy.
+async fn find(home: Home) -> Result<Option<Doomed>, Stop> {
+    let Home { volume, stripes, file } = &home;
+    let Ok(turn) = volume.shared.stripe_turns.of(file.gfid).try_lock_owned() else { return Ok(None) };
+    if is_resizing(volume.lock().set(file.home)?, &file.gfid) {
+        // As long as the intent is stored, a late call can create a part (`creation`).
+        drop(turn);
+        home.complete_later();
+        return Ok(None);
+    }
+    unnamed::forbid_link(&mut volume.lock(), *file)?;
+    let parts = pieces::find_parts(volume, *stripes, *file).await?;
+    Ok(Some((home, turn, parts.iter().flatten().map(pieces::Found::object).collect())))
+}
+
+async fn free(volume: &Volume, stripes: Stripes, (set, life): (SetId, u64), found: &[Doomed]) -> Result<(), Stop> {
     if found.is_empty() {
         return Ok(());
     }
