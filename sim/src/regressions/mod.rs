@@ -3,6 +3,7 @@
 
 mod heal_costs;
 mod heals;
+mod job_errors;
 mod late_parts;
 mod power_losses;
 mod resizing;
