@@ -234,7 +234,7 @@ fn undo_brick(is_ours: impl Fn(&BrickIdentity) -> bool, brick: &PendingBrick) ->
     }
     let dot = path.join(DOT_DIR);
     // `format` is written last: without it the create did not finish this brick, and it is nobody's.
-    if dot.join("format").exists() {
+    if dot.join("format").try_exists()? {
         match read_identity(path)? {
             Some(identity) if !is_ours(&identity) => bail!("it belongs to volume '{}'", identity.volume_name),
             _ => (),
@@ -332,6 +332,18 @@ mod tests {
         end_create(&records, create.id, false).unwrap();
         assert!(dir.path().join("b1/.brickfs/format").exists());
         assert_eq!(fs::read(dir.path().join("b1/file")).unwrap(), b"data");
+    }
+
+    #[test]
+    fn a_brick_whose_identity_cannot_be_read_is_not_erased() {
+        let dir = tempfile::tempdir().unwrap();
+        let (records, dot) = (records(dir.path()), dir.path().join("b1/.brickfs"));
+        let create = prepare(&records, &[format!("node-1:{}/b1", dir.path().display())]).unwrap();
+        fs::remove_file(dot.join("format")).unwrap();
+        // Every access to it fails with ELOOP.
+        std::os::unix::fs::symlink("format", dot.join("format")).unwrap();
+        end_create(&records, create.id, false).unwrap();
+        assert!(dot.join("handles").is_dir());
     }
 
     #[test]
