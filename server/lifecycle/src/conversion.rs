@@ -233,10 +233,12 @@ pub fn open_complete(
     let path = Path::new(&member.path);
     let dot_dir = path.join(DOT_DIR);
     find_brick(map, set, member, now())?;
+    let anchor = brickfs_store::format::anchor(path, member.brick)?;
     let disk_error = DiskError::recover(member, notes)?;
     let (log, records) = EffectLog::open(&dot_dir.join(LOG))?;
     let was_member = is_member_log(&dot_dir, &records)?;
     let mut store = PosixStore::open(path, set.id, log, disk_error).map_err(|error| cannot_open(path, error))?;
+    store.keep_anchor(Some(anchor));
     store.flusher()().context("cannot flush the brick")?;
     store.note_clean();
     let has_only_new_peers = set.members.iter().all(|it| it.brick == member.brick || set.added.contains(&it.brick));

@@ -16,7 +16,7 @@ use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::ids::{NodeId, SetId};
 use brickfs_store::disk_test::{DiskState, test_disk};
 use brickfs_store::posix::disk_error::DiskError;
-use brickfs_volume::{RELEASED, Slot, TO_OPEN, Volume};
+use brickfs_volume::{RELEASED, Slot, State, TO_OPEN, Volume};
 use std::path::Path;
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ fn tend_open(volume: &Volume, set: &SetMap, member: &MemberMap, ways: &Ways) -> 
             return true;
         }
     }
-    close(volume, set.id, member, next, ways);
+    close(volume, set.id, next, ways);
     false
 }
 
@@ -87,19 +87,26 @@ fn flush_or_mark(volume: &Volume, set: SetId, member: &MemberMap, ways: &Ways) -
     flush.is_some_and(|flush| flush().is_ok() || DiskError::mark(member, &ways.notes).is_ok())
 }
 
-fn close(volume: &Volume, set: SetId, member: &MemberMap, reason: &str, ways: &Ways) {
+fn close(volume: &Volume, set: SetId, reason: &str, ways: &Ways) {
     let mut state = volume.lock();
-    let id = state.map.id;
     // A new map or a stop may have closed it meanwhile.
-    let Some(engine) = state.brick(set).filter(|engine| engine.needs_reopening()) else { return };
-    ways.reports.keep(id, engine);
+    if state.brick(set).is_some_and(|engine| engine.needs_reopening()) {
+        let closed = take_out(&mut state, set, reason, ways);
+        // Closing may wait for the disk.
+        drop(state);
+        drop(closed);
+    }
+}
+
+/// Takes an open brick out of its slot. The caller drops it after releasing the shard's lock.
+pub(crate) fn take_out(state: &mut State, set: SetId, reason: &str, ways: &Ways) -> Option<Slot> {
+    let map = state.map.clone();
+    let engine = state.brick(set)?;
+    ways.reports.keep(map.id, engine);
     engine.recall_all_leases();
-    tracing::warn!(volume = %state.map.name, brick = member.path, "the brick is closed: {reason}");
+    tracing::warn!(volume = %map.name, brick = %engine.disk().path().display(), "the brick is closed: {reason}");
     state.clients.forget_results(set, None);
-    let closed = std::mem::replace(&mut state.sets[usize::from(set.0)], Slot::Failed(reason.to_owned()));
-    // Closing may wait for the disk.
-    drop(state);
-    drop(closed);
+    Some(std::mem::replace(&mut state.sets[usize::from(set.0)], Slot::Failed(reason.to_owned())))
 }
 
 /// Saves what the next opening of a shard's bricks has to know. `is_reopening` is false if an operator stops the volume.

@@ -2,6 +2,7 @@
 
 pub mod checksums;
 pub mod conversion;
+pub mod displaced;
 pub mod failed_disks;
 pub mod open;
 pub mod reports;

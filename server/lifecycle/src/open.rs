@@ -128,9 +128,11 @@ pub fn open_store(
 ) -> anyhow::Result<(PosixStore, Vec<Effect>)> {
     let path = Path::new(&member.path);
     find_brick(map, set, member, now)?;
+    let is_image = split_name(&map.name).1.is_some();
+    // An image is reached through the anchor of its brick. One of its own would outlast its deletion.
+    let anchor = (!is_image).then(|| brickfs_store::format::anchor(path, member.brick)).transpose()?;
     let _locked = crate::conversion::lock_brick(path)?;
     check_copy(path)?;
-    let is_image = split_name(&map.name).1.is_some();
     if is_image {
         images::skip_recovery(path)?;
     }
@@ -139,6 +141,7 @@ pub fn open_store(
     let (log, effects) = EffectLog::open(&path.join(DOT_DIR).join("log"))?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
     let mut store = PosixStore::open_as(path, set.id, log, disk_error, is_image).map_err(open_error)?;
+    store.keep_anchor(anchor);
     let effects = convert(&mut store, set, member.brick, effects)?;
     Ok((store, effects))
 }

@@ -32,6 +32,8 @@ pub fn collect_garbage(volume: &VolumeState, node: NodeId) -> anyhow::Result<()>
         if !format::read_identity(brick).is_ok_and(|it| it.is_some_and(|it| it.brick == member.brick)) {
             continue;
         }
+        // This fails only if the brick is open and displaced, and then it has an anchor already.
+        let _anchor = format::anchor(brick, member.brick);
         let mut garbage = images::numbered(brick.join(IMAGES_DIR))?;
         garbage.extend(images::numbered(brick.join(images::HEALING_DIR))?);
         garbage.retain(|(number, _)| snapshots.is_garbage(*number));
@@ -131,6 +133,7 @@ pub fn stage_restore(
     {
         return Err(error);
     }
+    let _anchor = format::anchor(brick, member.brick)?;
     let copy = images::path_of(brick, restore.number);
     if swap::is_marked(&copy) {
         // The process that marked it may have died before its sync.

@@ -12,6 +12,7 @@ use brickfs_common::volume_spec::{is_node_name, shorten};
 use brickfs_host::file_system;
 use brickfs_store::adopt::is_glusterfs_brick;
 use brickfs_store::format::{DOT_DIR, read_identity};
+use brickfs_store::fs::anchors;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -153,6 +154,9 @@ pub fn locate_brick(brick: BrickPath, state: &ClusterState, but: Option<BrickId>
         Err(error) => bail!("brick {brick}: {error}"),
     };
     check_against_bricks(&brick, &resolved, state, but)?;
+    if but.is_none() {
+        [path, resolved.as_path()].into_iter().for_each(anchors::forget);
+    }
     check_ancestors(&brick, &resolved)?;
     let device = existing.as_ref().map_or(parent_meta.dev(), |meta| meta.dev());
     let statvfs = rustix::fs::statvfs(if existing.is_some() { path } else { parent })?;

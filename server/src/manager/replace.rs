@@ -25,6 +25,7 @@ use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::volume_spec::shorten;
 use brickfs_store::format::{BrickIdentity, read_identity};
+use brickfs_store::fs::anchors;
 use std::path::Path;
 use std::sync::PoisonError;
 
@@ -215,15 +216,32 @@ pub fn make_ready(
     let place = volume.map.sets.iter().find_map(|set| Some((set, set.member(at.brick)?)));
     let (set, member) = place.context("the brick is gone")?;
     let own = BrickIdentity::of(&volume.map, set, member);
+    // The former disk may still be open below the new one.
+    anchors::bypass(Path::new(&member.path), || prepare_disk(state, member, own, made_ms, force))
+}
+
+fn prepare_disk(
+    state: &ClusterState,
+    member: &MemberMap,
+    own: BrickIdentity,
+    made_ms: u64,
+    force: bool,
+) -> anyhow::Result<()> {
     if read_identity(Path::new(&member.path)).is_ok_and(|found| found.is_some_and(|found| found.is_of_brick(&own))) {
         return Ok(());
     }
     let brick = BrickPath { node: member.node_name.clone(), path: member.path.clone() };
-    let checked = check_brick_but(brick, state, force, Some(at.brick))?;
+    let checked = check_brick_but(brick, state, force, Some(member.brick))?;
     let next = BrickIdentity { incarnation: own.incarnation + 1, ..own };
     let old_mode = checked.existing.map(|(mode, _)| mode);
     make_brick(&next, member, old_mode.is_some(), made_ms).inspect_err(|_| {
         let bricks = vec![PendingBrick { path: member.path.clone().into(), old_mode }];
-        undo(&PendingCreate { volume: at.volume, command: None, brick: Some(at.brick), added: Vec::new(), bricks });
+        undo(&PendingCreate {
+            volume: next.volume,
+            command: None,
+            brick: Some(member.brick),
+            added: Vec::new(),
+            bricks,
+        });
     })
 }

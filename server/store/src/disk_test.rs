@@ -1,7 +1,7 @@
 //! Tests the disk at a brick's path. It keeps nothing open, and writes only to the brick that it expects there.
 
 use crate::format::{DOT_DIR, read_identity};
-use crate::fs::{self, File};
+use crate::fs::{self, File, anchors};
 use brickfs_common::ids::BrickId;
 use rustix::fs::{Mode, OFlags};
 use std::io;
@@ -25,6 +25,10 @@ pub enum DiskState {
 
 /// Reads the brick's identity from the device, and syncs a file without a name. It waits for the disk.
 pub fn test_disk(path: &Path, brick: BrickId) -> DiskState {
+    anchors::bypass(path, || test_at(path, brick))
+}
+
+fn test_at(path: &Path, brick: BrickId) -> DiskState {
     let dot = path.join(DOT_DIR);
     if let Ok(format) = File::open(dot.join("format")) {
         fs::drop_cache(&format).ok();

@@ -1,6 +1,7 @@
 //! `.brickfs/format`: what makes a directory a brick, and of whom. JSON in one file, written last when a
 //! brick is made; a later version or an unknown feature is refused and nothing is written.
 
+use crate::fs::anchors::Anchor;
 use crate::fs::{self, File};
 use crate::log::EffectLog;
 use anyhow::{Context as _, bail};
@@ -8,7 +9,7 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::ids::{BrickId, ClusterId, Gfid, SetId, VolumeId};
 use brickfs_records::meta::{META_XATTR, Meta, Position};
-use rustix::fs::Mode;
+use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -266,6 +267,18 @@ pub fn read_identity(brick_dir: &Path) -> anyhow::Result<Option<BrickIdentity>> 
     let path = dot.join("format");
     let text = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     parse_identity(brick_dir, &text).map(Some)
+}
+
+/// Anchors a brick's path, unless another directory is there.
+pub fn anchor(brick_dir: &Path, brick: BrickId) -> anyhow::Result<Anchor> {
+    let path = brick_dir.to_owned();
+    let read = move |dir: &File| {
+        let file = fs::openat(dir, format!("{DOT_DIR}/format"), OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+        parse_identity(&path, &file.read_all()?)
+    };
+    // A directory whose identity cannot be read is refused like any other.
+    Anchor::new(brick_dir, move |dir| read(dir).is_ok_and(|found| found.brick == brick))
+        .with_context(|| format!("cannot open {}", brick_dir.display()))
 }
 
 /// Whose brick a directory is by the text of its `format`.

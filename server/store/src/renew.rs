@@ -15,7 +15,7 @@
 //! ```
 
 use crate::format::{BrickIdentity, DOT_DIR, make_dot_dir, mark_root, read_identity, seal, write_format};
-use crate::fs::{self, File};
+use crate::fs::{self, File, anchors};
 use crate::images::swap;
 use anyhow::{Context as _, bail};
 use brickfs_common::attr::Timestamp;
@@ -30,6 +30,10 @@ use std::path::{Path, PathBuf};
 /// Where the former contents of a brick are, below its `.brickfs`.
 pub const FORMER_DIR: &str = "former";
 
+/// Why a brick is not served after its path has changed under it.
+pub const DISPLACED: &str = "its path no longer leads to the directory that was opened, which has been covered by another \
+                             mount, unmounted or renamed: is its disk mounted?";
+
 /// What `.brickfs` will be. No user's file is in the way: those are moved, or it is of this brick.
 fn next_dir(brick_dir: &Path, brick: BrickId) -> PathBuf {
     brick_dir.join(format!("{DOT_DIR}-next-{brick}"))
@@ -37,6 +41,10 @@ fn next_dir(brick_dir: &Path, brick: BrickId) -> PathBuf {
 
 /// Makes sure that the brick which the map names lies at its path.
 pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestamp) -> anyhow::Result<()> {
+    anchors::bypass(Path::new(&member.path), || find_at_path(map, set, member, now))
+}
+
+fn find_at_path(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestamp) -> anyhow::Result<()> {
     let path = Path::new(&member.path);
     let expected = BrickIdentity::of(map, set, member);
     let is_given_up = set.fresh.contains(&member.brick);
@@ -57,8 +65,11 @@ pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timest
             map.name, member.node_name, member.path
         ),
     };
-    let shown = path.display();
-    let Some(found) = read_identity(path)? else {
+    let (shown, found) = (path.display(), read_identity(path)?);
+    if found.as_ref().is_none_or(|found| found.brick != member.brick) && anchors::is_displaced(path) {
+        bail!("{DISPLACED} Nothing was written to what is there now{hint}");
+    }
+    let Some(found) = found else {
         bail!("{shown} has no {DOT_DIR}: is its disk mounted? Nothing was written to it{hint}");
     };
     if found.brick == member.brick && found.volume != map.id {

@@ -7,6 +7,7 @@ mod client_failures;
 mod conformance;
 mod disk_isolation;
 mod disk_swaps;
+mod displaced_bricks;
 mod edited_bricks;
 mod failover;
 mod fairness;

@@ -6,6 +6,7 @@
 use super::Activity;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_store::format::DOT_DIR;
+use brickfs_store::fs::{self, File};
 use brickfs_store::posix::handle_path;
 use brickfs_volume::Volume;
 use rustix::fs::{Dir, FileType, Mode, OFlags, ResolveFlags};
@@ -13,7 +14,6 @@ use std::collections::{HashMap, VecDeque};
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -66,7 +66,7 @@ pub fn find(volume: &Volume, activity: &Activity, files: &[Gfid]) -> Vec<(Gfid, 
 }
 
 fn inode_of(path: &Path) -> Option<u64> {
-    path.symlink_metadata().ok().map(|metadata| metadata.ino())
+    fs::lstat(path).ok().map(|stat| stat.st_ino)
 }
 
 /// The path, relative to the brick, that a hint stands for now.
@@ -85,7 +85,7 @@ fn follow(volume: &Volume, set: SetId, hint: Hint) -> Option<PathBuf> {
 /// Searches a brick breadth-first for inodes. Directories keep their access times.
 fn search(brick: &Path, mut wanted: HashMap<u64, Gfid>, deadline: Instant) -> Vec<(Gfid, PathBuf)> {
     let (mut found, mut queue) = (Vec::new(), VecDeque::from([PathBuf::new()]));
-    let Ok(root) = rustix::fs::open(brick, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) else { return found };
+    let Some(root) = File::open_with(brick, OFlags::PATH).ok().and_then(File::into_linux) else { return found };
     while let Some(directory) = queue.pop_front() {
         for entry in list(&root, &directory).into_iter().flatten().map_while(Result::ok) {
             if wanted.is_empty() || Instant::now() > deadline {

@@ -37,7 +37,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     timers.every(TICK, |_, shard, _| block_on(transactions::pass_barriers(&shard.volume)));
     timers.every(TICK, |_, shard, _| block_on(transactions::settle_unfinished(&shard.volume)));
     timers.every(TICK, |_, shard, _| block_on(stripes::reaper::run(&shard.volume)));
-    timers.every(TICK, |_, shard, round| shard.probes.run(&shard.volume, round));
+    timers.every(TICK, |_, shard, round| shard.probes.run(&shard.volume, &shard.ways, round));
     timers.every(TICK, |_, shard, _| quotas::tick_usage(&shard.volume));
     timers.every(TICK, |_, shard, _| block_on(quotas::watch::run(&shard.volume, &shard.ways.propose)));
     timers.every(TICK, |_, shard, _| snapshots::healing::tick(&shard.volume, &shard.ways.propose));

@@ -1,19 +1,23 @@
 //! Tests the disks of a shard regularly, so that a failure shows even while no program uses the volume.
 //!
 //! A probe runs without the volume's lock. If it fails, the brick tests its own descriptors, so that an idle brick releases a
-//! failed disk too.
+//! failed disk too. Each round also checks that the path of each brick still leads to the directory that was opened.
 
 use super::lock;
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::SetId;
 use brickfs_host::file_system::{self, Hazard};
+use brickfs_lifecycle::displaced;
+use brickfs_lifecycle::ways::Ways;
 use brickfs_set::replication::status::report_if_emptied;
 use brickfs_store::disk_test::{DiskState, test_disk};
 use brickfs_store::format::{DOT_DIR, has_cluster_9};
+use brickfs_store::fs::{self, File, anchors};
+use brickfs_store::renew::DISPLACED;
 use brickfs_volume::Volume;
 use rustix::fs::{Mode, OFlags};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -27,6 +31,8 @@ const HANGS_AFTER: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub struct Probes {
     faults: Mutex<BTreeMap<SetId, Fault>>,
+    /// The open bricks whose paths lead elsewhere.
+    displaced: Mutex<BTreeSet<SetId>>,
     /// Has an entry for each brick whose settings have been read. A remount can change them.
     hazards: Mutex<BTreeMap<SetId, Option<Hazard>>>,
     running: Mutex<Option<(SetId, Instant)>>,
@@ -34,12 +40,13 @@ pub struct Probes {
 
 impl Probes {
     /// Probes the open bricks that are due. Call it every second; it waits for their disks.
-    pub(super) fn run(&self, volume: &Volume, round: u64) {
+    pub(super) fn run(&self, volume: &Volume, ways: &Ways, round: u64) {
         volume.lock().bricks().for_each(report_if_emptied);
         let open: BTreeMap<SetId, PathBuf> =
             volume.lock().bricks().map(|engine| (engine.id(), engine.disk().path().to_owned())).collect();
         lock(&self.faults).retain(|set, _| open.contains_key(set));
         lock(&self.hazards).retain(|set, _| open.contains_key(set));
+        lock(&self.displaced).retain(|set| open.contains_key(set));
         for (set, path) in open {
             *lock(&self.running) = Some((set, Instant::now()));
             if round.is_multiple_of(ROUNDS) || !lock(&self.hazards).contains_key(&set) {
@@ -54,6 +61,9 @@ impl Probes {
             if lock(&self.faults).contains_key(&set) {
                 confirm(volume, set, &path);
             }
+            if self.check_path(set, &path) {
+                displaced::hand_over(volume, set, ways);
+            }
             *lock(&self.running) = None;
         }
     }
@@ -63,9 +73,20 @@ impl Probes {
         lock(&self.running).is_some()
     }
 
+    /// Returns whether a brick is displaced.
+    fn check_path(&self, set: SetId, brick: &Path) -> bool {
+        let is_displaced = anchors::is_displaced(brick);
+        if is_displaced && lock(&self.displaced).insert(set) {
+            tracing::error!(brick = %brick.display(), "{DISPLACED}");
+        } else if !is_displaced && lock(&self.displaced).remove(&set) {
+            tracing::info!(brick = %brick.display(), "the brick is at its path again");
+        }
+        is_displaced
+    }
+
     fn read_settings(&self, set: SetId, brick: &Path) {
         // An older node takes any fault for damage, and would refuse to stop for its upgrade.
-        let hazard = std::fs::File::open(brick).ok().and_then(|dir| file_system::hazard(&dir));
+        let hazard = File::open(brick).ok().and_then(|dir| file_system::hazard(dir.as_linux().ok()?));
         let hazard = hazard.filter(|_| has_cluster_9(brick));
         let known = lock(&self.hazards).insert(set, hazard).flatten();
         if let Some(hazard) = hazard.filter(|_| hazard != known) {
@@ -82,7 +103,11 @@ impl Probes {
     /// What is wrong with the disk of a set's brick.
     pub(super) fn fault(&self, set: SetId) -> Option<Fault> {
         let hangs = lock(&self.running).is_some_and(|(probed, since)| probed == set && since.elapsed() >= HANGS_AFTER);
-        if hangs { Some(not_responding()) } else { lock(&self.faults).get(&set).cloned() }
+        let failure = if hangs { Some(not_responding()) } else { lock(&self.faults).get(&set).cloned() };
+        failure.or_else(|| {
+            let message = format!("{DISPLACED} The brick stays in use, but would be missing after a restart");
+            lock(&self.displaced).contains(&set).then(|| Fault::new(Cause::NotServed, message))
+        })
     }
 }
 
@@ -94,13 +119,8 @@ fn confirm(volume: &Volume, set: SetId, path: &Path) {
     let Some(brick) = replica.or(state.map.sets.get(usize::from(set.0)).map(|set| set.primary)) else { return };
     drop(state);
     let is_readable = matches!(test_disk(path, brick), DiskState::Working | DiskState::Unwritable);
-    let is_hidden = replica.is_some() && matches!(path.try_exists(), Ok(false));
-    let mut state = volume.lock();
-    let Some(engine) = state.brick(set) else { return };
-    engine.confirm_failed_probe(is_readable);
-    // Below another mount, or after a lazy unmount, its descriptors work. But comparisons and heals use its path.
-    if is_hidden && !engine.has_failed() && !engine.disk().is_wiped() {
-        engine.disk_failed("the lookup of its directory", Errno::EIO);
+    if let Some(engine) = volume.lock().brick(set) {
+        engine.confirm_failed_probe(is_readable);
     }
 }
 
@@ -108,11 +128,11 @@ pub(super) fn not_responding() -> Fault {
     Fault::new(Cause::DiskHangs, "it is not responding, possibly because its disk hangs")
 }
 
-/// Goes by the brick's path, because its open descriptors keep working after a lazy unmount.
+/// Writes and syncs a file without a name.
 fn probe(brick: &Path) -> Option<Fault> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-    let file = rustix::fs::open(brick.join(DOT_DIR), flags, Mode::RUSR);
-    let error = file.and_then(|file| rustix::io::write(&file, &[0]).and_then(|_| rustix::fs::fsync(&file))).err()?;
+    let file = fs::open(brick.join(DOT_DIR), flags, Mode::RUSR);
+    let error = file.and_then(|file| fs::pwrite(&file, &[0], 0).and_then(|_| fs::fsync(&file))).err()?;
     match Errno::from(std::io::Error::from(error)) {
         Errno::ENOENT => Some(Fault::new(Cause::NotServed, "its directory has disappeared: is its disk mounted?")),
         error if error.is_of_disk() => Some(Fault::new(Cause::DiskFailed, format!("a test write failed ({error})"))),

@@ -10,6 +10,7 @@ use brickfs_common::cluster::state::{ClusterState, VolumeState};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_set::Stop;
 use brickfs_store::format::read_identity;
+use brickfs_store::fs::{self, File};
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -81,7 +82,7 @@ pub fn disks_here(state: &ClusterState, node: NodeId, volume: VolumeId) -> Vec<(
 }
 
 pub(super) fn disk_at(node: NodeId, path: &Path) -> std::io::Result<Disk> {
-    let space = rustix::fs::statvfs(path)?;
+    let space = fs::fstatvfs(&File::open(path)?)?;
     let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
     let device = brickfs_store::images::btrfs::device_of(path)?;
     let free_inodes = (space.f_files > 0).then_some(space.f_ffree);

@@ -15,6 +15,7 @@ use brickfs_common::scrub::{Phase, Progress};
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_jobs::{Budget, Host, Job, JobKind, Jobs, Step, Task};
 use brickfs_set::scrub::{Batch, is_transient};
+use brickfs_store::fs;
 use brickfs_store::walker::Walker;
 use brickfs_volume::images::calls::PATHS_MAX;
 use brickfs_volume::images::damage::{Entry, Outcome};
@@ -236,7 +237,7 @@ impl Work<'_> {
         let batch = match reader.step(verified, &site.images.damage) {
             Ok(batch) => batch,
             // The disk is not mounted, or the cluster is about to learn that the image is gone.
-            Err(error) if is_transient(error) || !image.path().exists() => return Err(error),
+            Err(error) if is_transient(error) || !matches!(fs::exists(image.path()), Ok(true)) => return Err(error),
             Err(error) => Batch { error: Some(format!("cannot list its files: {error}")), ..Batch::default() },
         };
         let is_kept = site.state().is_some_and(|it| !it.snapshots.is_garbage(image.number));

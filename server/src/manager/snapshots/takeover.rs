@@ -60,6 +60,7 @@ pub(super) fn making_room(
     if Mirrors::of(&volume.map).role() == Some(Role::Discarded)
         && read_identity(brick)?.is_some_and(|it| (it.volume, it.brick) == (volume.map.id, member.brick))
     {
+        let _anchor = brickfs_store::format::anchor(brick, member.brick)?;
         // The restore may fit even if something could not be deleted.
         let result = swap::discard_contents(brick);
         tracing::warn!(brick = member.path, ?result, "a mirror's unfinished cycle makes room for the restore");

@@ -4,6 +4,7 @@
 use super::check::DEPTH_MAX;
 use super::tree::{Object, entries, timestamp};
 use super::{MARK_XATTR, Mark, Progress, glusterfs, names};
+use crate::format::DOT_DIR;
 use crate::fs::{self, Entry, File};
 use crate::gfids::GfidSource;
 use crate::posix::records::dir_handle_text;
@@ -59,10 +60,10 @@ pub fn restore_mtime(dir: &Object<'_>) -> anyhow::Result<()> {
 }
 
 impl<'a> Converter<'a> {
-    pub fn new(dot: &Path, mark: Mark, progress: &'a Progress) -> std::io::Result<Converter<'a>> {
-        let [root, handles, tmp] = ["..", "handles", "tmp"].map(|name| File::open(dot.join(name)));
+    pub fn new(brick: &Path, mark: Mark, progress: &'a Progress) -> std::io::Result<Converter<'a>> {
+        let [handles, tmp] = ["handles", "tmp"].map(|name| File::open(brick.join(DOT_DIR).join(name)));
         Ok(Converter {
-            root: root?,
+            root: File::open(brick)?,
             handles: handles?,
             tmp: tmp?,
             mark,

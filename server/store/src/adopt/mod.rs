@@ -23,6 +23,7 @@ mod tree;
 mod users;
 
 use crate::format::{BrickIdentity, DOT_DIR, make_dot_dir, write_format};
+use crate::fs::anchors::Anchor;
 use crate::fs::{self, File};
 use anyhow::{Context as _, ensure};
 use brickfs_common::cluster::adoption::AdoptionPhase;
@@ -55,6 +56,7 @@ struct Mark {
 /// A directory that is being adopted. It holds a lock that keeps other adoptions out.
 pub struct Adoption {
     path: PathBuf,
+    _anchor: Anchor,
     root: File,
     mark: Mark,
     is_resumed: bool,
@@ -78,11 +80,12 @@ impl Adoption {
     ) -> anyhow::Result<Option<Adoption>> {
         let mut findings = Findings::default();
         let open_files = users::check(path, &mut findings);
+        let _anchor = Anchor::new(path, |_| true).context("cannot open the directory")?;
         let root = File::open_with(path, OFlags::DIRECTORY | OFlags::NOFOLLOW).context("cannot open the directory")?;
         rustix::fs::flock(root.as_linux()?, FlockOperation::NonBlockingLockExclusive)
             .context("another program or adoption has locked the directory")?;
         let mut adoption =
-            Adoption { path: path.to_owned(), root, mark: Mark::default(), is_resumed: false, volume: None };
+            Adoption { path: path.to_owned(), _anchor, root, mark: Mark::default(), is_resumed: false, volume: None };
         if site::check(path, &adoption.root, &mut findings)? {
             adoption.check_contents(is_abandoned, open_files, &mut findings, progress)?;
         }
@@ -137,10 +140,10 @@ impl Adoption {
             return Err(error);
         }
         if self.mark.glusterfs {
-            glusterfs::lock_out(&self.path, &root)?;
+            fs::anchors::follow(&self.path, |path| glusterfs::lock_out(path, &root))??;
         }
         flush()?;
-        let mut converter = convert::Converter::new(&dot, self.mark, progress)?;
+        let mut converter = convert::Converter::new(&self.path, self.mark, progress)?;
         let subdirs = converter.convert_entries(&root, Gfid::ROOT)?;
         progress.with(|report| report.phase = AdoptionPhase::Finishing);
         if self.mark.glusterfs {

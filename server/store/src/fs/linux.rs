@@ -167,7 +167,11 @@ pub fn remove_tree(path: &CStr) -> Result<()> {
 }
 
 pub fn rename_with(path: &CStr, new_path: impl Arg, flags: RenameFlags) -> Result<()> {
-    if flags.is_empty() { fs::rename(path, new_path) } else { fs::renameat_with(CWD, path, CWD, new_path, flags) }
+    let rename = |new: &CStr| match flags.is_empty() {
+        true => fs::rename(path, new),
+        false => fs::renameat_with(CWD, path, CWD, new, flags),
+    };
+    new_path.into_with_c_str(|new| super::anchors::follow_call(new, rename))
 }
 
 pub fn lchown(path: &CStr, uid: Option<Uid>, gid: Option<Gid>) -> Result<()> {

@@ -4,7 +4,9 @@
 //! `/simulated` and the files that were opened there. Code that uses `std::fs` or `rustix::fs` on a brick is not simulated.
 //!
 //! The calls have the names and the meanings of their manual pages. `whole_files` and `durable` build helpers on them.
+//! A path below an open brick always means the directory that was opened, see `anchors`.
 
+pub mod anchors;
 mod durable;
 mod linux;
 mod mount_identity;
@@ -127,7 +129,7 @@ macro_rules! path_calls {
                 if let Some(path) = disk::SimulatedPath::of(path.to_bytes()) {
                     return path.$name($($arg),*);
                 }
-                linux::$name(path $(, $arg)*)
+                anchors::follow_call(path, |path| linux::$name(path $(, $arg)*))
             })
         }
     )*};

@@ -39,7 +39,7 @@ pub fn search(image: &Path, files: &[Gfid], from: Gfid) -> Result<Paths, Errno> 
         let Some(dir) = walker.step(1)?.pop().map(|it| it.gfid) else { continue };
         let list =
             |dir: File| fs::open_beneath(&dir, ".", OFlags::DIRECTORY | OFlags::NOATIME).and_then(fs::entries).ok();
-        for entry in find_dir(&dot, &dir).and_then(list).into_iter().flatten().map_while(Result::ok) {
+        for entry in find_dir(image, &dot, &dir).and_then(list).into_iter().flatten().map_while(Result::ok) {
             found.extend(wanted.remove(&entry.inode).and_then(|file| Some((file, path_of(&dot, dir, &entry.name)?))));
         }
     }

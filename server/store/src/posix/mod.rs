@@ -69,6 +69,7 @@ use super::fs::proc_path;
 use super::{BrickStore, NameReader, checksums};
 use crate::aside::Aside;
 use crate::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_cluster_9, has_compact_meta, has_stripes};
+use crate::fs::anchors::Anchor;
 use crate::fs::{self, File};
 use crate::gfids::GfidSource;
 use crate::log::EffectLog;
@@ -119,7 +120,7 @@ pub fn errno(error: rustix::io::Errno) -> Errno {
 pub struct PosixStore {
     /// The set that this brick serves.
     pub set: SetId,
-    /// The brick directory, for messages.
+    /// The brick directory.
     pub path: PathBuf,
     /// Device number of the brick's file system: bricks of one device share journal and power loss.
     pub device: u64,
@@ -189,6 +190,8 @@ pub struct PosixStore {
     gfids: GfidSource,
     /// The ctime that the root directory had when `was_emptied` found it empty last.
     empty_at: (i64, u64),
+    /// The last field, so that it outlives the others.
+    anchor: Option<Anchor>,
 }
 
 /// Relative path of an object's handle below `handles`.
@@ -302,6 +305,7 @@ impl PosixStore {
             made_buckets: HashSet::new(),
             gfids: GfidSource::default(),
             empty_at: Default::default(),
+            anchor: None,
         };
         store.share_disk(dot);
         store.recover(&missing, is_sealed).map(|()| store)
@@ -350,6 +354,11 @@ impl PosixStore {
         let (budget, most) = (Budget::new(usize::MAX), if has_small_caches { NonZeroUsize::MIN } else { DIR_CACHE });
         (self.dirs, self.files) = (DescriptorCache::new(most, &budget), DescriptorCache::new(FILE_CACHE, &budget));
         self.metas.resize(most);
+    }
+
+    /// Keeps the anchor of the brick's path until the brick is closed.
+    pub fn keep_anchor(&mut self, anchor: Option<Anchor>) {
+        self.anchor = anchor;
     }
 
     /// Continues with another effect log, see `conversion`.

@@ -74,7 +74,7 @@ pub struct Found {
 
 /// A walk from a position to the end of a brick.
 pub struct Walker {
-    dot: PathBuf,
+    brick: PathBuf,
     areas: &'static [Area],
     position: Option<Gfid>,
     flat: Window<Found>,
@@ -93,9 +93,9 @@ impl Walker {
     /// A walk that begins at `from`. This does not use the disk. Keep the walker between steps, because a new one has to
     /// list all wanted areas other than `Area::HANDLES`.
     pub fn new(brick: &Path, areas: &'static [Area], from: Gfid) -> Walker {
-        let (dot, handles, buckets) = (brick.join(DOT_DIR), VecDeque::new(), VecDeque::new());
+        let (brick, handles, buckets) = (brick.to_owned(), VecDeque::new(), VecDeque::new());
         let (flat, gaps) = (Window::new(), BTreeSet::new());
-        Walker { dot, areas, position: Some(from), flat, handles, outer: None, buckets, detours: None, gaps }
+        Walker { brick, areas, position: Some(from), flat, handles, outer: None, buckets, detours: None, gaps }
     }
 
     /// From now on, damaged directory blocks are skipped. Those with handles count as having these objects.
@@ -121,7 +121,7 @@ impl Walker {
     /// Up to `max` further objects. There may be none although the walk has not ended. After an error it can be repeated.
     pub fn step(&mut self, max: usize) -> Result<Vec<Found>, Errno> {
         let Some(from) = self.position else { return Ok(Vec::new()) };
-        let dot = File::open(&self.dot)?;
+        let dot = File::open(self.brick.join(DOT_DIR))?;
         if !self.flat.is_ready() {
             // A part can move from `orphans` into its bucket, so the buckets have to be read last.
             (self.handles, self.outer, self.buckets) = Default::default();
@@ -157,7 +157,7 @@ impl Walker {
 
     /// Reads the inodes of these objects into the kernel's cache, so that the store does not wait for them under the lock.
     pub fn warm(&self, found: &[Found]) {
-        let Ok(dot) = File::open(&self.dot) else { return };
+        let Ok(dot) = File::open(self.brick.join(DOT_DIR)) else { return };
         for Found { gfid, area } in found {
             let path = match area {
                 Area::Files => format!("handles/{}", handle_path(gfid)),
@@ -167,7 +167,7 @@ impl Walker {
                 }
                 Area::Claims => format!("claims/{}", gfid.hex()),
                 Area::Dirs => {
-                    names::find_dir(&dot, gfid);
+                    names::find_dir(&self.brick, &dot, gfid);
                     continue;
                 }
                 Area::Transactions => continue,

@@ -23,7 +23,7 @@ pub(super) fn warm(dir: &File, path: &[u8]) {
 }
 
 /// Follows a directory's handles to the root and its path back, which caches both. A rename can make it fail or go astray.
-pub fn find_dir(dot: &File, gfid: &Gfid) -> Option<File> {
+pub fn find_dir(brick: &Path, dot: &File, gfid: &Gfid) -> Option<File> {
     let (mut names, mut at) = (Vec::new(), *gfid);
     while at != Gfid::ROOT {
         let text = fs::readlinkat(dot, format!("handles/{}.d", handle_path(&at))).ok()?;
@@ -32,7 +32,8 @@ pub fn find_dir(dot: &File, gfid: &Gfid) -> Option<File> {
         at = parent;
     }
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let root = fs::openat(dot, "..", flags, Mode::empty()).ok()?;
+    // The parent of `dot` would be the root of a mount that covers the brick.
+    let root = fs::open(brick, flags, Mode::empty()).ok()?;
     names.iter().rev().try_fold(root, |dir, name| {
         warm(&dir, name);
         fs::open_beneath(&dir, &name[..], flags).ok()

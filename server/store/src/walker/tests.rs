@@ -56,8 +56,13 @@ fn parts_that_are_filed_during_a_walk_are_found() {
     while found.is_empty() {
         found = walker.step(3).unwrap();
     }
-    for entry in std::fs::read_dir(walker.dot.join("orphans")).unwrap().map(Result::unwrap) {
-        create(walker.dot.join("handles").join(part_path(&gfid_in(entry.file_name().as_encoded_bytes()).unwrap())));
+    for entry in std::fs::read_dir(brick.path().join(".brickfs/orphans")).unwrap().map(Result::unwrap) {
+        create(
+            brick
+                .path()
+                .join(".brickfs/handles")
+                .join(part_path(&gfid_in(entry.file_name().as_encoded_bytes()).unwrap())),
+        );
         std::fs::remove_file(entry.path()).unwrap();
     }
     while walker.position().is_some() {

@@ -26,6 +26,10 @@ fn decode_header(bytes: &[u8]) -> Option<(Position, Position)> {
 
 /// Adds its rows to an index. After an error, the index knows nothing of the time that they cover.
 pub fn read_into(dir: &Path, index: &mut ChangeIndex) -> anyhow::Result<()> {
+    fs::anchors::follow(dir, |dir| read_database(dir, index))?
+}
+
+fn read_database(dir: &Path, index: &mut ChangeIndex) -> anyhow::Result<()> {
     let db = sled_db::open(dir)?;
     let tree = db.open_tree("changes")?;
     let Some(header) = tree.get([0])? else { return Ok(()) };

@@ -21,7 +21,7 @@ use ring::digest::{Context, SHA256};
 use rustix::fs::{AtFlags, OFlags, SeekFrom};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The data under one digest, and so the least that a difference costs.
 const CELL_BYTES: Limit<u64> = Limit { real: 64 << 10, small: PAGE_BYTES };
@@ -103,6 +103,7 @@ impl Piece {
 
 /// See the file's header.
 pub struct Reader {
+    brick: PathBuf,
     dot: PathBuf,
     disk: Disk,
 }
@@ -110,7 +111,7 @@ pub struct Reader {
 impl Reader {
     /// This does not use the disk.
     pub fn of(store: &PosixStore) -> Reader {
-        Reader { dot: store.path.join(DOT_DIR), disk: store.disk }
+        Reader { brick: store.path.clone(), dot: store.path.join(DOT_DIR), disk: store.disk }
     }
 
     fn open(&self, gfid: &Gfid) -> Option<File> {
@@ -118,10 +119,10 @@ impl Reader {
     }
 }
 
-fn warm_object(dot: &File, gfid: &Gfid) {
+fn warm_object(brick: &Path, dot: &File, gfid: &Gfid) {
     match objects::open(dot, gfid, OFlags::RDONLY) {
         Ok(Some(file)) => _ = fs::fgetxattr(&file, META_XATTR, &mut [][..]),
-        _ => drop(find_dir(dot, gfid)),
+        _ => drop(find_dir(brick, dot, gfid)),
     }
 }
 
@@ -136,11 +137,12 @@ impl HealReader for Reader {
         let (Ok(dot), mut last) = (File::open(&self.dot), None) else { return };
         for key in keys {
             match key {
-                Key::Object { gfid } | Key::Touch { gfid } => warm_object(&dot, gfid),
+                Key::Object { gfid } | Key::Touch { gfid } => warm_object(&self.brick, &dot, gfid),
                 Key::Entry { parent, name } => {
                     last.take_if(|(gfid, _, _)| *gfid != parent);
                     let claims = || File::open(self.dot.join("claims").join(parent.hex())).ok();
-                    let (_, dir, claims) = last.get_or_insert_with(|| (parent, find_dir(&dot, parent), claims()));
+                    let (_, dir, claims) =
+                        last.get_or_insert_with(|| (parent, find_dir(&self.brick, &dot, parent), claims()));
                     dir.iter().for_each(|dir| _ = warm_name(&dot, dir, name));
                     claims.iter().for_each(|dir| _ = fs::statat(dir, &name[..], AtFlags::SYMLINK_NOFOLLOW));
                 }
