@@ -100,7 +100,9 @@ impl Machine for LocalMachine {
         let path = Path::new(&member.path);
         let was_served = adopt::was_served(path) || last_run(&path.join(DOT_DIR)).is_ok_and(|run| run > 0);
         let (store, effects) = open_store(map, set, member, &self.notes, now())?;
-        let is_new = set.fresh.contains(&member.brick) || !(was_served || images::swap::is_marked(path));
+        // In doubt, the brick is not new, and so is checked for lost files.
+        let is_restored = images::swap::is_marked(path).unwrap_or(true);
+        let is_new = set.fresh.contains(&member.brick) || !(was_served || is_restored);
         let is_live = split_name(&map.name).1.is_none();
         let lost_journal = is_live && set.members.len() == 1 && store.watch_journal();
         let opening = Opening { is_new, is_alone: set.in_sync == [member.brick], lost_journal };

@@ -135,7 +135,7 @@ pub fn stage_restore(
     }
     let _anchor = format::anchor(brick, member.brick)?;
     let copy = images::path_of(brick, restore.number);
-    if swap::is_marked(&copy) {
+    if swap::is_marked(&copy)? {
         // The process that marked it may have died before its sync.
         return images::seal(&copy);
     } else if fs::exists(&copy)? {
@@ -164,7 +164,7 @@ pub fn stage_restore(
         if lacking_sources(volume, &[member.brick].into()).is_some() {
             clone.keep_damaged_records();
         }
-        let reserved = Reservations::load(&image.path);
+        let reserved = Reservations::load(&image.path)?;
         let mut run_pass = |clone: &mut TreeClone| {
             while clone.step(&mut image)? {
                 ensure!(!is_cancelled(), "the restore was cancelled");

@@ -13,6 +13,8 @@ pub mod checksums;
 mod commit_stamp;
 pub mod condition;
 pub mod disk_test;
+#[cfg(test)]
+mod errors_tests;
 mod feed;
 pub mod files;
 pub mod format;

@@ -39,6 +39,10 @@ fn next_dir(brick_dir: &Path, brick: BrickId) -> PathBuf {
     brick_dir.join(format!("{DOT_DIR}-next-{brick}"))
 }
 
+fn exists(path: &Path) -> anyhow::Result<bool> {
+    fs::exists(path).with_context(|| format!("cannot read {}", path.display()))
+}
+
 /// Makes sure that the brick which the map names lies at its path.
 pub fn find_brick(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestamp) -> anyhow::Result<()> {
     anchors::bypass(Path::new(&member.path), || find_at_path(map, set, member, now))
@@ -52,8 +56,8 @@ fn find_at_path(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestam
         swap::empty_if_missed(path, &expected, restore, now)
             .context("cannot set aside the contents from before a restore")?;
     }
-    swap::run_if_due(path, &expected).context("cannot put the restored contents in place")?;
-    if is_given_up && fs::exists(next_dir(path, member.brick).join("format")).unwrap_or(false) {
+    swap::run_if_due(path, &expected, is_given_up).context("cannot put the restored contents in place")?;
+    if is_given_up && exists(&next_dir(path, member.brick).join("format"))? {
         return renew(path, &expected, now);
     }
     // A brick of a set with copies need not stay away.
@@ -99,9 +103,9 @@ fn find_at_path(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestam
 /// Sets aside what a brick has, and makes it empty, under this identity.
 fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow::Result<()> {
     let (dot, next) = (brick_dir.join(DOT_DIR), next_dir(brick_dir, identity.brick));
-    if !fs::exists(next.join("format")).unwrap_or(false) {
+    if !exists(&next.join("format"))? {
         // Nothing is moved before it is whole.
-        if fs::exists(&next).unwrap_or(false) {
+        if exists(&next)? {
             fs::remove_tree(&next)?;
         }
         make_dot_dir(&next)?;
@@ -118,7 +122,7 @@ fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow:
     for name in names.filter(|name| name != DOT_DIR && Some(name.as_os_str()) != next.file_name()) {
         fs::rename(brick_dir.join(&name), former.join(name))?;
     }
-    if fs::exists(&dot).unwrap_or(false) {
+    if exists(&dot)? {
         fs::rename(&dot, former.join(DOT_DIR))?;
     }
     mark_root(brick_dir, identity, made)?;
@@ -234,5 +238,34 @@ mod tests {
             find(&renewed).unwrap();
             assert_eq!(fs::read(former.join("file")).unwrap(), b"data");
         }
+    }
+
+    /// A link that leads to itself cannot be read, whoever runs the test.
+    fn make_unreadable(path: &Path) {
+        std::os::unix::fs::symlink(path.file_name().unwrap(), path).unwrap();
+    }
+
+    #[test]
+    fn an_interrupted_reset_that_cannot_be_read_keeps_what_it_has_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        make(&map(dir.path(), 1, false));
+        let next = next_dir(dir.path(), BRICK);
+        fs::create_dir_all(next.join(FORMER_DIR)).unwrap();
+        fs::write(next.join(FORMER_DIR).join("file"), "data").unwrap();
+        make_unreadable(&next.join("format"));
+        assert!(find(&map(dir.path(), 2, true)).unwrap_err().contains("cannot read"));
+        assert_eq!(fs::read(next.join(FORMER_DIR).join("file")).unwrap(), b"data");
+    }
+
+    #[test]
+    fn a_restored_copy_that_cannot_be_read_is_reported_and_does_not_prevent_a_reset() {
+        let dir = tempfile::tempdir().unwrap();
+        make(&map(dir.path(), 1, false));
+        let copy = crate::images::path_of(dir.path(), 7).join(DOT_DIR);
+        fs::create_dir_all(&copy).unwrap();
+        make_unreadable(&copy.join("restored"));
+        let error = find(&VolumeMap { id: VolumeId([9; 16]), ..map(dir.path(), 2, false) }).unwrap_err();
+        assert!(error.contains("cannot read") && error.contains("snapshots/7"), "{error}");
+        find(&map(dir.path(), 2, true)).unwrap();
     }
 }

@@ -124,7 +124,9 @@ fn the_copy_for_a_restore_is_durable_although_its_first_attempt_was_killed() {
             disks.as_operator(copy).unwrap();
             let device = disks.lock().device(set.id);
             disks.lock().lose_power(device, |_| 0);
-            assert!(disks.as_operator(|| swap::is_marked(&path_of(set.members[0].path.as_ref(), restore.number))));
+            assert!(
+                disks.as_operator(|| swap::is_marked(&path_of(set.members[0].path.as_ref(), restore.number)).unwrap())
+            );
             go_back(&mut disks.lock());
             was_killed
         });

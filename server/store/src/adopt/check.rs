@@ -3,7 +3,7 @@
 use super::convert::REPLACEMENT;
 use super::findings::{EXAMPLES_MAX, Findings, Problem};
 use super::links::MissingNames;
-use super::tree::{Object, entries};
+use super::tree::{Object, entries, has_entry};
 use super::users::OpenFiles;
 use super::{Adoption, Progress, glusterfs, shards};
 use crate::format::DOT_DIR;
@@ -14,7 +14,7 @@ use brickfs_common::attr::Kind;
 use brickfs_common::name::{RESERVED_XATTR_PREFIX, RESTORE_PREFIX};
 use brickfs_common::stripes::FILE_BYTES_MAX;
 use brickfs_records::meta::{META_XATTR, Meta};
-use rustix::fs::{AtFlags, StatxAttributes};
+use rustix::fs::StatxAttributes;
 use rustix::io::{Errno, Result};
 use rustix::ioctl::{Getter, Opcode, ioctl, opcode};
 
@@ -229,7 +229,7 @@ impl Checker<'_> {
             return Ok(());
         }
         let dir = object.open()?;
-        let has_handles = fs::statat(&dir, format!("{DOT_DIR}/handles"), AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        let has_handles = has_entry(&dir, &format!("{DOT_DIR}/handles"))?;
         if depth > 0 && (has_handles || glusterfs::volume_id(object)?.is_some()) {
             self.add(Problem::NestedBrick, object);
             return Ok(());

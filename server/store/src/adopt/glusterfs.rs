@@ -3,12 +3,13 @@
 use super::findings::{Findings, Problem};
 use super::gluster_options::{self, is_off};
 use super::shards;
-use super::tree::Object;
+use super::tree::{Object, has_entry, is_empty_dir};
+use crate::fs;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::Gfid;
+use rustix::fs::AtFlags;
 use rustix::io::Result;
 use std::collections::BTreeMap;
-use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 /// The directory in a brick's root with a hard link to every file.
@@ -56,7 +57,7 @@ pub fn check_volume(
 ) -> Result<Option<Volume>> {
     let id = volume_id(root)?.and_then(|id| id.try_into().ok()).or(earlier);
     // Operators remove the ID to reuse a brick.
-    if id.is_none() && !path.join(OWN_DIR).is_dir() {
+    if id.is_none() && !has_entry(root.dir, &format!("{OWN_DIR}/."))? {
         return Ok(None);
     }
     findings.note("only other replicas know whether this brick is stale, and they are the only way back to GlusterFS");
@@ -162,15 +163,13 @@ pub fn times_of(object: &Object<'_>) -> Result<Option<Times>> {
 }
 
 /// Makes GlusterFS refuse the brick, and removes its empty directories for shards and parked directories.
-pub fn lock_out(path: &Path, root: &Object<'_>) -> std::io::Result<()> {
+pub fn lock_out(root: &Object<'_>) -> Result<()> {
     root.set_xattr(VOLUME_ID_XATTR, ADOPTED_ID)?;
-    shards::remove_empty_dir(path, root)?;
-    for entry in std::fs::read_dir(path)? {
-        let entry = entry?;
-        if entry.file_name().as_bytes().starts_with(PARKING_PREFIX)
-            && std::fs::read_dir(entry.path()).is_ok_and(|mut parked| parked.next().is_none())
-        {
-            std::fs::remove_dir(entry.path())?;
+    shards::remove_empty_dir(root)?;
+    for entry in fs::entries(root.open()?)? {
+        let name = entry?.name;
+        if name.starts_with(PARKING_PREFIX) && is_empty_dir(root.dir, &name)? {
+            fs::unlinkat(root.dir, name, AtFlags::REMOVEDIR)?;
         }
     }
     Ok(())

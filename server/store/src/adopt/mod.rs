@@ -106,7 +106,7 @@ impl Adoption {
         let stored = root.xattr(MARK_XATTR)?.map(|json| serde_json::from_slice::<Mark>(&json));
         let stored = stored.transpose().with_context(|| format!("its attribute {MARK_XATTR} is damaged"))?;
         self.is_resumed = is_abandoned || stored.is_some() && !was_served(&self.path);
-        if !self.is_resumed && fs::exists(self.path.join(DOT_DIR).join("format")).unwrap_or(false) {
+        if !self.is_resumed && tree::has_entry(&self.root, &format!("{DOT_DIR}/format")).context("cannot read it")? {
             findings.add(Problem::IsBrick);
             return Ok(());
         }
@@ -117,7 +117,7 @@ impl Adoption {
         progress.with(|report| (report.glusterfs, report.resumed) = (self.mark.glusterfs, self.is_resumed));
         let census = check::walk(self, &root, open_files, findings, progress)?;
         if !findings.has(Problem::Sharded) {
-            shards::note_leftovers(&self.path, &root, findings);
+            shards::note_leftovers(&root, findings).context("cannot read .shard")?;
         }
         if volume.is_some_and(|volume| volume.may_have_arbiters) && census.has_only_empty_files() {
             findings.add(Problem::Arbiter);
@@ -140,7 +140,7 @@ impl Adoption {
             return Err(error);
         }
         if self.mark.glusterfs {
-            fs::anchors::follow(&self.path, |path| glusterfs::lock_out(path, &root))??;
+            glusterfs::lock_out(&root)?;
         }
         flush()?;
         let mut converter = convert::Converter::new(&self.path, self.mark, progress)?;

@@ -1,8 +1,10 @@
 //! Bricks of a GlusterFS volume with sharding. The first shard of a file is in its place, and the others are in `.shard`.
 
 use super::findings::Findings;
-use super::tree::Object;
-use std::path::Path;
+use super::tree::{Object, has_entry, is_empty_dir};
+use crate::fs::{self, File};
+use rustix::fs::AtFlags;
+use rustix::io::Result;
 
 const DIR: &str = ".shard";
 /// The directory in which GlusterFS lists the files whose shards it still has to delete.
@@ -26,32 +28,44 @@ pub fn is_whole(file: &Object<'_>, is_off: bool, is_resumed: bool) -> bool {
 }
 
 /// Reports shards that no file needs. They are kept, because only GlusterFS could tell whose they were.
-pub fn note_leftovers(path: &Path, root: &Object<'_>, findings: &mut Findings) {
-    if has_dir(root) && !is_empty(&path.join(DIR)) {
+pub fn note_leftovers(root: &Object<'_>, findings: &mut Findings) -> Result<()> {
+    if let Some(dir) = open_dir(root)?
+        && !is_empty(&dir)?
+    {
         findings
             .note("the files in .shard belong to no file, and become visible: delete them after verifying the data");
-    }
-}
-
-/// Removes `.shard`, which mounts of GlusterFS hide, if it holds nothing.
-pub fn remove_empty_dir(path: &Path, root: &Object<'_>) -> std::io::Result<()> {
-    let dir = path.join(DIR);
-    if has_dir(root) && is_empty(&dir) {
-        if dir.join(REMOVALS_DIR).exists() {
-            std::fs::remove_dir(dir.join(REMOVALS_DIR))?;
-        }
-        std::fs::remove_dir(dir)?;
     }
     Ok(())
 }
 
-fn has_dir(root: &Object<'_>) -> bool {
-    let gfid = Object::at(root.dir, DIR.as_bytes(), None).and_then(|dir| dir.xattr("trusted.gfid"));
-    gfid.is_ok_and(|gfid| gfid.is_some_and(|gfid| gfid == DIR_GFID))
+/// Removes `.shard`, which mounts of GlusterFS hide, if it holds nothing.
+pub fn remove_empty_dir(root: &Object<'_>) -> Result<()> {
+    if let Some(dir) = open_dir(root)?
+        && is_empty(&dir)?
+    {
+        if has_entry(&dir, REMOVALS_DIR)? {
+            fs::unlinkat(&dir, REMOVALS_DIR, AtFlags::REMOVEDIR)?;
+        }
+        fs::unlinkat(root.dir, DIR, AtFlags::REMOVEDIR)?;
+    }
+    Ok(())
 }
 
-fn is_empty(dir: &Path) -> bool {
-    let has_no_entries = |dir: &Path| std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
-    let is_no_shard = |entry: std::fs::DirEntry| entry.file_name() == REMOVALS_DIR && has_no_entries(&entry.path());
-    std::fs::read_dir(dir).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_no_shard)))
+/// `None` unless GlusterFS has created `.shard`.
+fn open_dir(root: &Object<'_>) -> Result<Option<File>> {
+    if !has_entry(root.dir, DIR)? {
+        return Ok(None);
+    }
+    let dir = Object::at(root.dir, DIR.as_bytes(), None)?;
+    dir.xattr("trusted.gfid")?.filter(|gfid| *gfid == DIR_GFID).map(|_| dir.open()).transpose()
+}
+
+fn is_empty(dir: &File) -> Result<bool> {
+    for entry in fs::entries(fs::dup(dir)?)? {
+        let name = entry?.name;
+        if name != REMOVALS_DIR.as_bytes() || !is_empty_dir(dir, &name)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }

@@ -103,6 +103,22 @@ pub fn entries(dir: &File) -> Result<impl Iterator<Item = Result<Entry>> + use<>
     Ok(batches.fuse().flatten())
 }
 
+/// Whether a path below a directory exists.
+pub fn has_entry(dir: &File, path: &str) -> Result<bool> {
+    match fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW) {
+        Err(Errno::NOENT | Errno::NOTDIR) => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// Whether an entry is a directory without entries.
+pub fn is_empty_dir(dir: &File, name: &[u8]) -> Result<bool> {
+    match fs::open_beneath(dir, name, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME) {
+        Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(false),
+        opened => Ok(fs::entries(opened?)?.next().transpose()?.is_none()),
+    }
+}
+
 pub fn timestamp(time: StatxTimestamp) -> Timestamp {
     Timestamp { sec: time.tv_sec, nsec: time.tv_nsec }
 }

@@ -15,6 +15,8 @@ mod tests;
 use crate::Space;
 use crate::fs::{self, File, Stat};
 use crate::limit::Limit;
+use crate::posix::errno;
+use crate::unreadable::is_damage;
 use brickfs_common::ids::Gfid;
 use brickfs_replication::absence::Doubt;
 use brickfs_replication::space::FreeSpace;
@@ -128,6 +130,13 @@ fn stat(dir: &File, path: impl rustix::path::Arg) -> Result<Stat> {
     fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW)
 }
 
+fn stat_if_present(dir: &File, path: impl rustix::path::Arg) -> Result<Option<Stat>> {
+    match stat(dir, path) {
+        Err(Errno::NOENT) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
 /// Follows no symbolic link, because users have chosen the targets of those that are kept.
 fn open_dir(at: &File, path: impl rustix::path::Arg) -> Result<File> {
     fs::open_beneath(at, path, OFlags::RDONLY | OFlags::DIRECTORY)
@@ -155,10 +164,11 @@ fn rename_new((dir, path): (&File, &str), to: &File, name: &[u8]) -> Result<()> 
 }
 
 impl Aside {
-    /// `dot` is the brick's `.brickfs`. An existing directory counts as one file until the first sweep.
+    /// `dot` is the brick's `.brickfs`. An existing or unreadable directory counts as one file until the first sweep.
     pub(crate) fn open(dot: Arc<File>) -> Arc<Aside> {
         let accounts = Doubt::ALL.map(|doubt| {
-            let counted = Totals { files: stat(&dot, top_path(doubt)).is_ok().into(), ..Totals::default() };
+            let is_absent = matches!(stat(&dot, top_path(doubt)), Err(Errno::NOENT));
+            let counted = Totals { files: (!is_absent).into(), ..Totals::default() };
             Account { counted, ..Account::default() }
         });
         let state =
@@ -233,7 +243,7 @@ impl Aside {
             true => self.make_dirs(account, doubt, &[b"by-id"]).and_then(|dir| {
                 // `release` has to find the new file, so one that an earlier heal has left makes way.
                 let name = gfid.hex();
-                if stat(&dir, &name).is_ok() {
+                if stat_if_present(&dir, &name)?.is_some() {
                     fs::renameat(&dir, &name, &dir, with_suffix(&dir, name.as_bytes()))?;
                 }
                 fs::renameat(handle.0, handle.1, &dir, name)
@@ -250,14 +260,22 @@ impl Aside {
         Ok(moved.is_ok())
     }
 
-    fn find(&self, gfid: &Gfid, is_wanted: impl Fn(Stat) -> bool) -> Option<Doubt> {
-        let mut used = Doubt::ALL.into_iter().filter(|doubt| self.totals(*doubt).is_some());
-        used.find(|doubt| stat(&self.dot, id_path(*doubt, gfid)).is_ok_and(&is_wanted))
+    fn find(&self, gfid: &Gfid, is_wanted: impl Fn(Stat) -> Result<bool>) -> Result<Option<Doubt>> {
+        for doubt in Doubt::ALL.into_iter().filter(|doubt| self.totals(*doubt).is_some()) {
+            match stat_if_present(&self.dot, id_path(doubt, gfid)) {
+                Ok(Some(kept)) if is_wanted(kept)? => return Ok(Some(doubt)),
+                Ok(_) => {}
+                // Damage here must not stop heals. The status counts the directory, and sweeps report it.
+                Err(error) if is_damage(errno(error)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
     }
 
     /// Where a file is, if `by-id` has its only link.
-    pub(crate) fn find_unnamed(&self, gfid: &Gfid) -> Option<Doubt> {
-        self.find(gfid, |kept| kept.st_nlink == 1)
+    pub(crate) fn find_unnamed(&self, gfid: &Gfid) -> Result<Option<Doubt>> {
+        self.find(gfid, |kept| Ok(kept.st_nlink == 1))
     }
 
     /// Moves such a file to `by-path`.
@@ -272,7 +290,8 @@ impl Aside {
 
     /// Gives up the link of a file that returns to the volume through a name which it has kept.
     pub(crate) fn release(&self, gfid: &Gfid, dir: &File, name: &[u8]) -> Result<()> {
-        let found = self.find(gfid, |kept| stat(dir, name).is_ok_and(|named| named.st_ino == kept.st_ino));
+        let found =
+            self.find(gfid, |kept| Ok(stat_if_present(dir, name)?.is_some_and(|named| named.st_ino == kept.st_ino)))?;
         found.map_or(Ok(()), |doubt| fs::unlinkat(&self.dot, id_path(doubt, gfid), AtFlags::empty()))
     }
 }

@@ -7,6 +7,7 @@ use crate::fs::{self, File};
 use crate::posix::parts::part_path;
 use crate::posix::records::read_dir_handle;
 use crate::posix::{errno, handle_path, limbo_gfid};
+use crate::unreadable::is_damage;
 use crate::walker::{Area, Found, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -55,8 +56,10 @@ pub fn page(image: &Path, from: Gfid) -> Result<Page, Errno> {
             };
             match names {
                 Ok(names) => drop(objects.insert(gfid, names)),
-                Err(error @ (Sys::MFILE | Sys::NFILE | Sys::NOMEM)) => return Err(errno(error)),
-                Err(_) => {}
+                // No program can reach the object, which is what the comparison looks for.
+                Err(Sys::NOENT | Sys::LOOP | Sys::INVAL) => {}
+                Err(error) if is_damage(errno(error)) => {}
+                Err(error) => return Err(errno(error)),
             }
         }
     }

@@ -8,8 +8,9 @@ use super::{btrfs, path_of, swap};
 use crate::format::DOT_DIR;
 use crate::fs::{self, File};
 use crate::posix::extents::{EXTENTS_MAX, Extent, FIEMAP_EXTENT_SHARED, extents};
-use crate::posix::handle_path;
 use crate::posix::parts::part_path;
+use crate::posix::{errno, handle_path};
+use crate::unreadable::is_damage;
 use crate::walker::{Area, Found, Walker};
 use brickfs_common::errno::Errno;
 use brickfs_common::snapshot::space::Estimate;
@@ -45,7 +46,8 @@ pub fn estimate(brick: &Path, numbers: &[u64], pace: impl Fn(Duration)) -> Resul
         estimate.previous_bytes += survey.beyond(tree, &others)?;
     }
     let shared = |extent: &Extent| if is_shared(extent) { extent.length } else { 0 };
-    estimate.shared_bytes = survey.sum(brick, |found| sum_extents(&open(brick, found)?, shared))?;
+    let shared_bytes = |file: Opened| Ok(sum_extents(&file, |it| Ok(shared(it)))?.unwrap_or(0));
+    estimate.shared_bytes = unless_deleted(survey.sum(brick, |found| open(brick, found)?.map_or(Ok(0), shared_bytes)))?;
     Ok(Estimate { sampled: survey.is_sampled, ..estimate })
 }
 
@@ -61,23 +63,42 @@ pub fn lacking_after_discard(brick: &Path, number: u64) -> anyhow::Result<u64> {
     let mut survey = Survey { time: Duration::MAX, pace: &drop::<Duration>, is_sampled: false };
     let (image, copies_data) = (path_of(brick, number), super::lacks_reflinks(brick));
     let needed = survey.sum(&image, |found| {
-        Some(INODE_BYTES + open(&image, found).filter(|_| copies_data).map_or(0, |it| it.allocated))
+        Ok(INODE_BYTES + open(&image, found)?.filter(|_| copies_data).map_or(0, |it| it.allocated))
     })?;
     let inode_bytes = if btrfs::is_subvolume(brick) { 0 } else { INODE_BYTES };
-    let own = |extent: &Extent| if is_shared(extent) { 0 } else { extent.length };
-    let data = |file: Opened| if copies_data { file.allocated } else { sum_extents(&file, own).unwrap_or(0) };
-    let freed = survey.sum(brick, |found| Some(inode_bytes + open(brick, found).map_or(0, data)))?;
-    let ballast = fs::lstat(brick.join(DOT_DIR).join("ballast")).map_or(0, |it| it.st_blocks as u64 * 512);
+    let own = |extent: &Extent| Ok(if is_shared(extent) { 0 } else { extent.length });
+    let data = |file: Opened| -> Result<u64, Errno> {
+        Ok(if copies_data { file.allocated } else { sum_extents(&file, own)?.unwrap_or(0) })
+    };
+    let freed = unless_deleted(survey.sum(brick, |found| Ok(inode_bytes + open(brick, found)?.map_or(Ok(0), data)?)))?;
+    let ballast = unless_deleted(allocated_at(&brick.join(DOT_DIR).join("ballast")))?;
+    if survey.is_sampled {
+        tracing::warn!(brick = %brick.display(), "the space that a restore needs was estimated without damaged files");
+    }
     let root = File::open(brick)?;
     fs::flush_file_system(&root)?;
     let disk = fs::fstatvfs(&root)?;
     Ok((needed + WORKING_BYTES).saturating_sub(disk.f_bavail * disk.f_frsize + freed + ballast))
 }
 
+/// Something that has been deleted takes no space.
+fn unless_deleted(bytes: Result<u64, Errno>) -> Result<u64, Errno> {
+    if bytes == Err(Errno::ENOENT) { Ok(0) } else { bytes }
+}
+
+fn allocated_at(path: &Path) -> Result<u64, Errno> {
+    Ok(fs::lstat(path).map_err(errno)?.st_blocks as u64 * 512)
+}
+
+fn log_bytes(tree: &Path) -> Result<u64, Errno> {
+    fs::read_dir(tree.join(DOT_DIR).join("log"))?.map(|entry| unless_deleted(allocated_at(&entry?.0))).sum()
+}
+
 struct Survey<'a> {
     /// For each tree.
     time: Duration,
     pace: &'a dyn Fn(Duration),
+    /// Files were left out, for lack of time or because they are damaged.
     is_sampled: bool,
 }
 
@@ -86,29 +107,36 @@ impl Survey<'_> {
     fn beyond(&mut self, tree: &Path, others: &[Option<PathBuf>]) -> Result<u64, Errno> {
         let inode_bytes = if btrfs::is_subvolume(tree) { 0 } else { INODE_BYTES };
         let files = self.sum(tree, |found| {
-            let file = open(tree, found)?;
-            let others: Vec<Opened> = others.iter().flatten().filter_map(|other| open(other, found)).collect();
+            let Some(file) = open(tree, found)? else { return Ok(0) };
+            let others = others.iter().flatten().filter_map(|other| open(other, found).transpose());
+            let others = others.collect::<Result<Vec<Opened>, Errno>>()?;
             let own = |extent: &Extent| {
-                let common = others.iter().filter(|_| is_shared(extent)).map(|it| bytes_in_common(extent, &it.file));
-                extent.length.saturating_sub(common.max().unwrap_or(0))
+                let mut common =
+                    others.iter().filter(|_| is_shared(extent)).map(|it| bytes_in_common(extent, &it.file));
+                let most = common.try_fold(0, |most: u64, bytes| bytes.map(|bytes| most.max(bytes)))?;
+                Ok(extent.length.saturating_sub(most))
             };
-            Some(inode_bytes + sum_extents(&file, own).unwrap_or(file.allocated))
-        })?;
-        let log = fs::read_dir(tree.join(DOT_DIR).join("log")).into_iter().flatten().flatten();
-        Ok(files + log.filter_map(|(path, _)| fs::lstat(path).ok()).map(|it| it.st_blocks as u64 * 512).sum::<u64>())
+            Ok(inode_bytes + sum_extents(&file, own)?.unwrap_or(file.allocated))
+        });
+        Ok(unless_deleted(files)? + self.unless_damaged(unless_deleted(log_bytes(tree)))?)
     }
 
-    fn sum(&mut self, tree: &Path, bytes_of: impl Fn(&Found) -> Option<u64>) -> Result<u64, Errno> {
+    /// One damaged inode must not prevent every estimate, so it only makes this one inexact.
+    fn unless_damaged(&mut self, bytes: Result<u64, Errno>) -> Result<u64, Errno> {
+        let is_damaged = bytes.is_err_and(is_damage);
+        self.is_sampled |= is_damaged;
+        if is_damaged { Ok(0) } else { bytes }
+    }
+
+    fn sum(&mut self, tree: &Path, bytes_of: impl Fn(&Found) -> Result<u64, Errno>) -> Result<u64, Errno> {
         let mut walker = Walker::new(tree, &[Area::Files, Area::Orphans], Walker::START);
         let (mut bytes, mut files, mut worked) = (0, 0, Duration::ZERO);
         while walker.position().is_some() && (worked < self.time || files < FILES_PER_STEP) {
             let begun = Instant::now();
-            let found = match walker.step(FILES_PER_STEP) {
-                // The tree is being deleted.
-                Err(Errno::ENOENT) => return Ok(0),
-                found => found?,
-            };
-            bytes += found.iter().filter_map(&bytes_of).sum::<u64>();
+            let found = walker.step(FILES_PER_STEP)?;
+            for file in &found {
+                bytes += self.unless_damaged(bytes_of(file))?;
+            }
             files += found.len();
             worked += begun.elapsed();
             (self.pace)(begun.elapsed());
@@ -125,15 +153,25 @@ struct Opened {
 }
 
 /// `None` unless the tree has the object as a regular file.
-fn open(tree: &Path, Found { gfid, .. }: &Found) -> Option<Opened> {
+fn open(tree: &Path, Found { gfid, .. }: &Found) -> Result<Option<Opened>, Errno> {
     let places = [("handles", handle_path(gfid)), ("handles", part_path(gfid)), ("orphans", gfid.hex().to_string())];
-    places.into_iter().find_map(|(dir, name)| {
-        let path = tree.join(DOT_DIR).join(dir).join(name);
-        let stat = fs::lstat(&path).ok().filter(|it| FileType::from_raw_mode(it.st_mode) == FileType::RegularFile)?;
-        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        let file = fs::open(&path, flags, Mode::empty()).ok()?;
-        Some(Opened { file, size: stat.st_size as u64, allocated: stat.st_blocks as u64 * 512 })
-    })
+    for (dir, name) in places {
+        match open_regular(&tree.join(DOT_DIR).join(dir).join(name)) {
+            Ok(None) | Err(Errno::ENOENT) => {}
+            found => return found,
+        }
+    }
+    Ok(None)
+}
+
+fn open_regular(path: &Path) -> Result<Option<Opened>, Errno> {
+    let stat = fs::lstat(path).map_err(errno)?;
+    if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+        return Ok(None);
+    }
+    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = fs::open(path, flags, Mode::empty()).map_err(errno)?;
+    Ok(Some(Opened { file, size: stat.st_size as u64, allocated: stat.st_blocks as u64 * 512 }))
 }
 
 fn is_shared(extent: &Extent) -> bool {
@@ -141,36 +179,40 @@ fn is_shared(extent: &Extent) -> bool {
 }
 
 /// The first extents in a range, cut to it, and the factor that scales them up to the whole range.
-fn map_range(file: &File, range: Range<u64>) -> Option<(Vec<Extent>, f64)> {
-    let mut found = extents(file, range.clone()).ok()??;
+fn map_range(file: &File, range: Range<u64>) -> Result<Option<(Vec<Extent>, f64)>, Errno> {
+    let Some(mut found) = extents(file, range.clone())? else { return Ok(None) };
     for extent in &mut found {
         let (start, end) = (extent.offset.max(range.start), (extent.offset + extent.length).min(range.end));
         extent.physical += start - extent.offset;
         (extent.offset, extent.length) = (start, end.saturating_sub(start));
     }
     let end = found.get(EXTENTS_MAX - 1).map_or(range.end, |last| last.offset + last.length);
-    Some((found, (range.end - range.start) as f64 / (end - range.start) as f64))
+    Ok(Some((found, (range.end - range.start) as f64 / (end - range.start) as f64)))
 }
 
 /// `None` if the file system cannot list extents.
-fn sum_extents(Opened { file, size, allocated }: &Opened, bytes_of: impl Fn(&Extent) -> u64) -> Option<u64> {
+fn sum_extents(
+    Opened { file, size, allocated }: &Opened,
+    bytes_of: impl Fn(&Extent) -> Result<u64, Errno>,
+) -> Result<Option<u64>, Errno> {
     let size = (*size).max(1).next_multiple_of(4096);
-    let (mut found, scale) = map_range(file, 0..size)?;
+    let Some((mut found, scale)) = map_range(file, 0..size)? else { return Ok(None) };
     if scale <= 1.0 {
-        return Some(found.iter().map(bytes_of).sum());
+        return found.iter().map(bytes_of).sum::<Result<u64, Errno>>().map(Some);
     }
     let step = size / SAMPLES_PER_FILE;
     found.retain(|extent| extent.offset < step);
     for nth in 1..SAMPLES_PER_FILE {
-        found.extend(map_range(file, nth * step..(nth + 1) * step)?.0);
+        found.extend(map_range(file, nth * step..(nth + 1) * step)?.unwrap_or_default().0);
     }
     let seen: u64 = found.iter().map(|extent| extent.length).sum();
-    Some((found.iter().map(bytes_of).sum::<u64>() as f64 / seen.max(1) as f64 * *allocated as f64) as u64)
+    let bytes = found.iter().map(bytes_of).sum::<Result<u64, Errno>>()?;
+    Ok(Some((bytes as f64 / seen.max(1) as f64 * *allocated as f64) as u64))
 }
 
 /// How much of an extent another file has at the same offset.
-fn bytes_in_common(extent: &Extent, other: &File) -> u64 {
+fn bytes_in_common(extent: &Extent, other: &File) -> Result<u64, Errno> {
     let shift = |it: &Extent| it.physical.wrapping_sub(it.offset);
-    let (found, scale) = map_range(other, extent.offset..extent.offset + extent.length).unwrap_or_default();
-    (found.iter().filter(|it| shift(it) == shift(extent)).map(|it| it.length).sum::<u64>() as f64 * scale) as u64
+    let (found, scale) = map_range(other, extent.offset..extent.offset + extent.length)?.unwrap_or_default();
+    Ok((found.iter().filter(|it| shift(it) == shift(extent)).map(|it| it.length).sum::<u64>() as f64 * scale) as u64)
 }

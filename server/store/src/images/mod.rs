@@ -105,14 +105,17 @@ pub fn skip_recovery(path: &Path) -> io::Result<()> {
 }
 
 /// Whether the file system of a brick can share blocks between files.
-pub fn has_reflinks(brick: &Path) -> bool {
-    try_reflink(brick).is_ok()
+pub fn has_reflinks(brick: &Path) -> io::Result<bool> {
+    use rustix::io::Errno;
+    match try_reflink(brick) {
+        Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::INVAL | Errno::XDEV) => Ok(false),
+        result => Ok(result.map(|()| true)?),
+    }
 }
 
 /// Whether it is certain that it cannot. On a full disk, the test fails for another reason.
 pub fn lacks_reflinks(brick: &Path) -> bool {
-    use rustix::io::Errno;
-    matches!(try_reflink(brick), Err(Errno::OPNOTSUPP | Errno::NOTTY | Errno::INVAL | Errno::XDEV))
+    matches!(has_reflinks(brick), Ok(false))
 }
 
 fn try_reflink(brick: &Path) -> rustix::io::Result<()> {

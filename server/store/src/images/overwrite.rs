@@ -60,7 +60,10 @@ pub fn finish(image: &Path) -> Result<(), Errno> {
         Err(Errno::ENOENT) => return Ok(()),
         record => record?,
     };
-    if let Ok(Attributes { gfid, size_max, times, capability }) = postcard::from_bytes(&record)
+    let attributes = postcard::from_bytes(&record).inspect_err(|error| {
+        tracing::warn!(image = %image.display(), "{RECORD} is damaged, so a repaired file keeps its new times: {error}");
+    });
+    if let Ok(Attributes { gfid, size_max, times, capability }) = attributes
         && let Some(file) = open(image, &gfid)?
     {
         if fs::fstat(&file).map_err(errno)?.st_size as u64 > size_max {

@@ -2,6 +2,8 @@
 //! every snapshot would take the programs' space. A restore reserves them again.
 
 use crate::fs;
+use crate::unreadable::is_damage;
+use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_replication::key::{Key, KeySet};
 use std::io;
@@ -72,17 +74,18 @@ impl Reservations {
     }
 
     /// Reads an image's list. A damaged one counts as empty, so that the data can still be restored.
-    pub fn load(image: &Path) -> Reservations {
+    pub fn load(image: &Path) -> Result<Reservations, Errno> {
         let decode = |bytes: Vec<u8>| -> Option<Stored> {
             let (sum, rest) = bytes.split_first_chunk::<4>()?;
             (*sum == crc32c::crc32c(rest).to_le_bytes()).then(|| postcard::from_bytes(rest).ok())?
         };
         let mut all = Reservations::default();
-        match fs::read(image.join(FILE)).map(decode) {
+        match fs::read(image.join(FILE)).map(decode).map_err(Errno::from) {
             Ok(Some(stored)) => stored.into_iter().for_each(|(gfid, range)| all.add(Gfid(gfid), range)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(Errno::ENOENT) => {}
+            Err(error) if !is_damage(error) => return Err(error),
             _ => tracing::warn!(image = %image.display(), "{FILE} is damaged, so files lose their preallocated space"),
         }
-        all
+        Ok(all)
     }
 }

@@ -44,8 +44,8 @@ pub fn mark(copy: &Path, number: u64) -> io::Result<()> {
 }
 
 /// Whether a copy is ready.
-pub fn is_marked(copy: &Path) -> bool {
-    fs::exists(copy.join(MARK)).unwrap_or(false)
+pub fn is_marked(copy: &Path) -> io::Result<bool> {
+    fs::exists(copy.join(MARK))
 }
 
 fn staging_dir(brick: &Path, identity: &BrickIdentity) -> PathBuf {
@@ -61,9 +61,9 @@ pub fn empty_if_missed(brick: &Path, expected: &BrickIdentity, number: u64, now:
         && let Some(staged) = read_identity(&staging)?
     {
         flush(brick)?;
-        run_if_due(brick, &staged)?;
+        run_if_due(brick, &staged, true)?;
     }
-    run_if_due(brick, expected)?;
+    run_if_due(brick, expected, true)?;
     let has_missed = |found: BrickIdentity| {
         found.volume != expected.volume
             && found.incarnation < expected.incarnation
@@ -80,21 +80,50 @@ pub fn empty_if_missed(brick: &Path, expected: &BrickIdentity, number: u64, now:
     fs::create_dir(&staging)?;
     format::initialise(&staging, expected, now)?;
     mark(&staging, number)?;
-    run_if_due(brick, expected)
+    run_if_due(brick, expected, false)
 }
 
-/// Makes the swap, if the brick has a copy with this identity, or finishes one that was interrupted.
-pub fn run_if_due(brick: &Path, expected: &BrickIdentity) -> anyhow::Result<()> {
+fn has_identity(path: &Path, expected: &BrickIdentity) -> anyhow::Result<bool> {
+    Ok(read_identity(path)?.is_some_and(|it| it.is_of_brick(expected) && it.incarnation == expected.incarnation))
+}
+
+fn is_ready(copy: &Path, expected: &BrickIdentity) -> anyhow::Result<bool> {
+    Ok(is_marked(copy)? && has_identity(copy, expected)?)
+}
+
+/// The prepared copy among a brick's images. An unreadable image matters only if no other one is the copy.
+fn find_copy(brick: &Path, expected: &BrickIdentity) -> anyhow::Result<Option<PathBuf>> {
+    let mut result = Ok(None);
+    for (_, image) in numbered(brick.join(IMAGES_DIR))? {
+        match is_ready(&image, expected) {
+            Ok(true) => return Ok(Some(image)),
+            Ok(false) => {}
+            Err(error) => result = Err(error.context(format!("cannot read {}", image.display()))),
+        }
+    }
+    result
+}
+
+/// Whether a swap has moved everything, and has only its last steps left.
+fn is_nearly_done(brick: &Path, staging: &Path) -> io::Result<bool> {
+    Ok(is_marked(brick)? && fs::exists(staging)? && fs::read_dir(staging.to_owned())?.next().transpose()?.is_none())
+}
+
+/// Makes the swap, if the brick has a copy with this identity, or finishes one that was interrupted. A brick that
+/// `is_refilled` from other replicas can do without a copy that cannot be found.
+pub fn run_if_due(brick: &Path, expected: &BrickIdentity, is_refilled: bool) -> anyhow::Result<()> {
     let staging = staging_dir(brick, expected);
-    let is_expected = |path: &Path| {
-        read_identity(path)
-            .is_ok_and(|it| it.is_some_and(|it| it.is_of_brick(expected) && it.incarnation == expected.incarnation))
-    };
-    let is_ready = |copy: &Path| is_marked(copy) && is_expected(copy);
-    if !is_expected(brick) {
-        if !is_ready(&staging) {
-            let images = numbered(brick.join(IMAGES_DIR)).unwrap_or_default();
-            let Some((_, copy)) = images.into_iter().find(|(_, copy)| is_ready(copy)) else { return Ok(()) };
+    // A copy may replace a brick whose identity cannot be read. Without a copy, the caller meets that error.
+    if !has_identity(brick, expected).unwrap_or(false) {
+        if !is_ready(&staging, expected)? {
+            let copy = match find_copy(brick, expected) {
+                Err(error) if is_refilled => {
+                    tracing::warn!(brick = %brick.display(), "no restored copy of the brick is used: {error:#}");
+                    None
+                }
+                found => found?,
+            };
+            let Some(copy) = copy else { return Ok(()) };
             fs::rename(copy, &staging)?;
             flush(brick)?;
         }
@@ -103,7 +132,11 @@ pub fn run_if_due(brick: &Path, expected: &BrickIdentity) -> anyhow::Result<()> 
         }
         copy_attributes(&staging, brick)?;
         move_entries(&staging, brick, &staging)?;
-    } else if !is_marked(brick) || !fs::read_dir(staging.clone()).is_ok_and(|mut entries| entries.next().is_none()) {
+    } else if !is_nearly_done(brick, &staging).unwrap_or_else(|error| {
+        // The brick is complete, so it is served despite a damaged directory.
+        tracing::warn!(brick = %brick.display(), "cannot look for the remains of a restore: {error}");
+        false
+    }) {
         return Ok(());
     }
     fs::remove_tree(&staging)?;

@@ -57,7 +57,9 @@ pub(super) fn list_readable(at: &File, path: &str) -> Result<Entries, Errno> {
                 }
                 Err(error) if is_damage(errno(error)) => {
                     offset = next_readable(offset, |at| dir.seek(at).is_err() || !matches!(dir.read(), Some(Err(_))))?;
-                    dir.seek(offset).ok()?;
+                    if let Err(error) = dir.seek(offset) {
+                        return Some(Err(error));
+                    }
                 }
                 Err(error) => return Some(Err(error)),
             }
@@ -88,8 +90,10 @@ pub fn check_dir_handles(brick: &Path, mut dir: Gfid) -> Result<(), Errno> {
             break;
         }
         match fs::readlink(brick.join(DOT_DIR).join("handles").join(dir_handle_path(&dir))).map_err(errno) {
-            Err(error) if is_damage(error) => return Err(error),
-            text => dir = text.ok().and_then(|text| read_dir_handle(&text)).map_or(Gfid::ROOT, |(parent, _)| parent),
+            Ok(text) => dir = read_dir_handle(&text).map_or(Gfid::ROOT, |(parent, _)| parent),
+            // The directory has gone, or something else has its handle's name. Neither hides objects from a walk.
+            Err(Errno::ENOENT | Errno::EINVAL) => break,
+            Err(error) => return Err(error),
         }
     }
     Ok(())
@@ -109,7 +113,11 @@ pub fn find_detours(brick: &Path, goes_on: impl Fn() -> Result<(), Errno>) -> Re
         let Some(Meta { gfid, kind, .. }) = length.and_then(|it| Meta::decode(&record[..it]).ok()) else { continue };
         let is_dir = kind == Kind::Directory;
         let handle = format!("handles/{}", if is_dir { dir_handle_path(&gfid) } else { handle_path(&gfid) });
-        let mut is_hidden = fs::statat(&dot, &handle, AtFlags::SYMLINK_NOFOLLOW).map_err(errno).is_err_and(is_damage);
+        let mut is_hidden = match fs::statat(&dot, &handle, AtFlags::SYMLINK_NOFOLLOW).map_err(errno) {
+            Ok(_) | Err(Errno::ENOENT) => false,
+            Err(error) if is_damage(error) => true,
+            Err(error) => return Err(error),
+        };
         for (end, _) in handle.match_indices('/') {
             let fails = || super::names_in(&dot, &handle[..end]).is_err();
             is_hidden |= *unlistable.entry(handle[..end].to_owned()).or_insert_with(fails);

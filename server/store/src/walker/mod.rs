@@ -283,7 +283,11 @@ fn read_bucket(
     let path = format!("handles/{:02x}/{:02x}", bucket[0], bucket[1]);
     let (names, replaced) = replacing::watch(bucket, || list(dot, &path));
     let mut found: Vec<Found> = names?.iter().filter_map(parse).collect();
-    let is_here = |gfid: &Gfid| fs::statat(dot, format!("{path}/{}.d", gfid.hex()), AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    // A handle that cannot be read is listed like any other, so that the caller meets its error.
+    let is_here = |gfid: &Gfid| {
+        let found = fs::statat(dot, format!("{path}/{}.d", gfid.hex()), AtFlags::SYMLINK_NOFOLLOW);
+        !matches!(found, Err(rustix::io::Errno::NOENT))
+    };
     found.extend(replaced.into_iter().filter(is_here).map(|gfid| Found { gfid, area: Area::Dirs }));
     found.sort_unstable();
     Ok(found)

@@ -171,7 +171,7 @@ impl Imaging {
     async fn make(&self) -> Made<()> {
         let (site, path) = (&self.site, images::path_of(&self.brick, self.site.number));
         let is_subvolume = btrfs::is_subvolume(&self.brick);
-        self.check_brick(is_subvolume || images::has_reflinks(&self.brick))?;
+        self.check_brick(is_subvolume)?;
         // After a restart, this node may not know yet that the image belongs to a committed snapshot.
         if fs::exists(&path).map_err(failed)? {
             return Err(ImageState::Interrupted);
@@ -214,12 +214,12 @@ impl Imaging {
         images::seal(&path).map_err(failed)
     }
 
-    fn check_brick(&self, shares_blocks: bool) -> Made<()> {
+    fn check_brick(&self, is_subvolume: bool) -> Made<()> {
         // A full disk also fails the test for reflinks.
         self.check_space()?;
         let (ledger, space) =
             self.site.with(|engine| (engine.disk().checksums().status(), engine.disk().space().unwrap_or_default()))?;
-        if !shares_blocks && !self.allows_copy {
+        if !is_subvolume && !self.allows_copy && !images::has_reflinks(&self.brick).map_err(failed)? {
             let used = space.total_bytes.saturating_sub(space.free_bytes);
             let bytes = if ledger.is_on && !ledger.is_rebuilding { used.min(ledger.data_bytes) } else { used };
             return Err(ImageState::Failed(format!(

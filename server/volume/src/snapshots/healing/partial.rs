@@ -93,7 +93,7 @@ impl Partial {
         if self.neighbour.replace(neighbour) != Some(neighbour) {
             let image = |number| images::path_of(&self.brick, number);
             let base =
-                neighbour.filter(|_| images::has_reflinks(&self.brick)).and_then(|it| Base::open(&image(it), it));
+                neighbour.filter(|_| !images::lacks_reflinks(&self.brick)).and_then(|it| Base::open(&image(it), it));
             let lenders = neighbour.map(image).into_iter().chain([self.brick.clone(), image(self.number)]);
             self.importer.share_with(base, &Vec::from_iter(lenders));
         }

@@ -74,7 +74,7 @@ impl Importer {
         };
         image.is_redoing = true;
         let importer = Importer {
-            reservations: Reservations::load(&image.path),
+            reservations: Reservations::load(&image.path)?,
             has_new_reservations: false,
             image,
             base: None,
@@ -151,7 +151,7 @@ impl Importer {
             }
             Item::Reservations(list) => {
                 fs::replace(&self.image.path.join(reservations::FILE), list)?;
-                self.reservations = Reservations::load(&self.image.path);
+                self.reservations = Reservations::load(&self.image.path)?;
             }
         }
         Ok(())
