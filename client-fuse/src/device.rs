@@ -1,7 +1,7 @@
 //! `/dev/fuse` without fuser: what the keeper and a starting worker say to the kernel.
 //!
 //! A connection lasts while any of its descriptors is open. A request belongs to the descriptor that has read it, and fails
-//! with ECONNABORTED when that is closed. So every reader uses a clone, which dies with its process.
+//! with ECONNABORTED when that is closed. So a worker reads from a clone, which dies with its process.
 
 use anyhow::Context as _;
 use brickfs_common::fop::PIECE_BYTES;

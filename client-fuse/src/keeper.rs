@@ -233,13 +233,10 @@ impl Keeper {
         }
     }
 
-    /// Fails requests for a moment.
+    /// Fails requests for a moment. This uses no clone of the device, because the workers may be dying for lack of one.
     fn pause(&mut self) {
         self.take_signals(None);
-        match self.next.device.try_clone() {
-            Ok(device) => _ = device.watch(true, &self.signals, Some(PAUSE)),
-            Err(_) => std::thread::sleep(PAUSE),
-        }
+        self.next.device.watch(true, &self.signals, Some(PAUSE));
     }
 
     fn take_signals(&mut self, worker: Option<Pid>) {
