@@ -21,7 +21,11 @@ pub struct FailedLookups {
 impl FailedLookups {
     /// `None` if the kernel can be given every error.
     pub fn if_needed() -> Option<Arc<FailedLookups>> {
-        is_older(&kernel_release(), KEEPS_NAMES_SINCE).then(Arc::default)
+        FailedLookups::for_kernel(&kernel_release())
+    }
+
+    fn for_kernel(release: &str) -> Option<Arc<FailedLookups>> {
+        is_older(release, KEEPS_NAMES_SINCE).then(Arc::default)
     }
 
     /// The error to give the kernel for a lookup that has failed with `errno`.
@@ -47,5 +51,16 @@ impl FailedLookups {
             *logged_at = Some(Instant::now());
         }
         is_due
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kernel_that_keeps_names_gets_the_real_errors() {
+        let translates = ["6.18.2", "7.2.0", "7.3.0", "8.0.1"].map(|it| FailedLookups::for_kernel(it).is_some());
+        assert_eq!(translates, [true, true, false, false]);
     }
 }
