@@ -7,6 +7,7 @@ mod failover;
 mod from_snapshot;
 mod hosts;
 mod images;
+mod large_exports;
 mod layers;
 mod lifecycle;
 mod mount_upgrades;
