@@ -10,6 +10,7 @@ mod disk_swaps;
 mod displaced_bricks;
 mod edited_bricks;
 mod failover;
+mod failover_pause;
 mod fairness;
 mod fault_sequences;
 mod hanging_disks;
