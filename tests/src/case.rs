@@ -1,22 +1,19 @@
 //! One test: what it needs, the directories that it works in, its seed, its end in time, and its logs when it fails.
 
 use crate::needs::{Need, survey, survey_file};
-use crate::scratch::Scratch;
+use crate::scratch::{self, Scratch};
+use crate::watchdog::{Watchdog, Watched};
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// A test that takes longer is taken to hang: its processes are ended, so that what waits for them fails.
+/// A test that takes longer is taken to hang. See [`crate::watchdog`].
 const PATIENCE: Duration = Duration::from_secs(480);
 const PATIENCE_SOAK: Duration = Duration::from_secs(3600);
-/// What a test may take to fail then.
-const LAST_PATIENCE: Duration = Duration::from_secs(60);
-const EXIT_HANGS: i32 = 101;
 /// Lines of each log that a failed test shows.
 const LOG_LINES: usize = 25;
 const LOG_LINE_CHARS: usize = 500;
@@ -25,7 +22,7 @@ const LOG_LINE_CHARS: usize = 500;
 pub struct Case {
     name: String,
     seed: u64,
-    scratches: Arc<Mutex<Vec<Scratch>>>,
+    scratches: Mutex<Vec<Scratch>>,
 }
 
 /// Runs a test; it fails if the machine lacks one of `needs`. Its name is that of the test function.
@@ -52,26 +49,12 @@ pub fn long_case<F: FnOnce(&Case) -> anyhow::Result<()>>(
     }
     let seed =
         std::env::var("BRICKFS_SEED").ok().and_then(|seed| seed.parse().ok()).or(seed).unwrap_or_else(rand::random);
-    let case = Case { name, seed, scratches: Arc::default() };
-    let (end_of_case, case_ended) = mpsc::channel::<()>();
-    let watchdog = {
-        let (name, scratches) = (case.name.clone(), case.scratches.clone());
-        let patience = more_time + if crate::needs::is_soak() { PATIENCE_SOAK } else { PATIENCE };
-        std::thread::spawn(move || {
-            if case_ended.recv_timeout(patience) == Err(RecvTimeoutError::Timeout) {
-                say(&format!("HANGS {name}: its processes are ended after {} s", patience.as_secs()));
-                lock(&scratches).iter().for_each(Scratch::end_processes);
-                if case_ended.recv_timeout(LAST_PATIENCE) == Err(RecvTimeoutError::Timeout) {
-                    say(&format!("HANGS {name}: even so; this process ends, the next test clears its directories"));
-                    std::process::exit(EXIT_HANGS);
-                }
-            }
-        })
-    };
+    let case = Arc::new(Case { name, seed, scratches: Mutex::default() });
+    let _end = End(&case);
+    let patience = more_time + if crate::needs::is_soak() { PATIENCE_SOAK } else { PATIENCE };
+    let watchdog = Watchdog::start(case.clone(), patience);
     let result = body(&case);
-    drop(end_of_case);
-    let _ = watchdog.join(); // it does not panic
-    if let Err(error) = result {
+    if let Err(error) = result.and(watchdog.stop()) {
         let reasons: Vec<String> = error.chain().map(ToString::to_string).collect();
         panic!("{}: {}", case.name, reasons.join("\n  because "));
     }
@@ -119,20 +102,39 @@ impl Case {
         Ok(path)
     }
 
+    /// Clears the test's directories. A failed test shows its logs first.
+    fn end(&self, has_failed: bool) {
+        let mut scratches = lock(&self.scratches);
+        if has_failed {
+            eprintln!("to run it again: BRICKFS_SEED={} make test TEST={}", self.seed, self.name);
+            scratches.iter().for_each(|scratch| show_logs(scratch.path()));
+        }
+        scratches.clear();
+    }
+
     /// Random numbers number `stream` of this test: the same again for the same seed.
     pub fn rng(&self, stream: u64) -> StdRng {
         StdRng::seed_from_u64(self.seed ^ stream.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 }
 
-impl Drop for Case {
+impl Watched for Case {
+    fn release(&self) {
+        let directories: Vec<PathBuf> = lock(&self.scratches).iter().map(|it| it.path().to_owned()).collect();
+        scratch::release(&directories);
+    }
+
+    fn abandon(&self) {
+        self.end(true);
+    }
+}
+
+/// Ends a case when the test's function returns or panics, even if the watchdog still refers to it.
+struct End<'a>(&'a Case);
+
+impl Drop for End<'_> {
     fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("to run it again: BRICKFS_SEED={} make test TEST={}", self.seed, self.name);
-            for scratch in lock(&self.scratches).iter() {
-                show_logs(scratch.path());
-            }
-        }
+        self.0.end(std::thread::panicking());
     }
 }
 

@@ -256,6 +256,7 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         // Mounts first: what reads from one would wait for a server that is not coming back.
         if let Some(mount) = &self.mount {
+            crate::kernel_mounts::abort_below(mount);
             crate::kernel_mounts::detach_below(mount);
         }
         if let Some(brickd) = self.brickd.take() {

@@ -1,5 +1,6 @@
 //! Waiting for something to become true, never for time to pass.
 
+use crate::watchdog::Failure;
 use anyhow::bail;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,8 @@ pub fn eventually(what: &str, timeout: Duration, mut condition: impl FnMut() -> 
 }
 
 /// Waits until `attempt` succeeds and gives its value; else an error with `what` and its last reason.
+///
+/// A test that expects this error must drop it at once, or the [watchdog](crate::watchdog) takes the test to have failed.
 pub fn eventually_ok<T>(
     what: &str,
     timeout: Duration,
@@ -27,7 +30,7 @@ pub fn eventually_ok<T>(
             Err(reason) => reason,
         };
         if started.elapsed() >= timeout {
-            return Err(reason.context(format!("waited {} s for: {what}", timeout.as_secs_f32())));
+            return Err(reason.context(Failure::new(format!("waited {} s for: {what}", timeout.as_secs_f32()))));
         }
         // A costly attempt, such as one that starts brickctl, gets a longer pause. That prolongs a wait by a tenth at most.
         let waited = started.elapsed();

@@ -30,6 +30,17 @@ pub fn find(point: &Path) -> Option<KernelMount> {
     all().into_iter().rfind(|mount| mount.point == point)
 }
 
+/// Fails all present and future requests of every BrickFS mount on or below `directory`. Unlike killing its process, this
+/// also frees a process that waits for its own mount.
+pub fn abort_below(directory: &Path) {
+    // Outer mounts come first, because the path to an inner one leads through them.
+    for mount in all().iter().filter(|mount| mount.point.starts_with(directory) && mount.fs_type.ends_with(".brickfs"))
+    {
+        // A forced unmount aborts the connection even if it then fails because the mount is busy.
+        rustix::mount::unmount(&mount.point, UnmountFlags::FORCE | UnmountFlags::NOFOLLOW).ok();
+    }
+}
+
 /// Takes away every mount on or below `directory`, the busy ones too.
 pub fn detach_below(directory: &Path) {
     for mount in all().iter().rev().filter(|mount| mount.point.starts_with(directory)) {

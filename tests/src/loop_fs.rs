@@ -1,17 +1,19 @@
 //! File systems of their own on loop devices, which can lose power: what was not written to the device is gone.
 
 use crate::at::At as _;
-use crate::loop_device;
-use crate::needs::Need;
 use crate::run::run;
 use crate::write_cache::WriteCache;
+use crate::{kernel_features, kernel_mounts, loop_device};
 use rustix::fs::StatVfsMountFlags;
 use rustix::mount::UnmountFlags;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
+
+const FITHAW: libc::Ioctl = 0xC004_5878;
 
 /// Which file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,6 +37,8 @@ pub struct LoopFs {
     device: String,
     point: PathBuf,
     kind: Kind,
+    /// Not every kernel can shut a btrfs down.
+    can_shut_down: bool,
 }
 
 impl LoopFs {
@@ -83,8 +87,9 @@ impl LoopFs {
         let mut losetup = Command::new("losetup");
         let device = run(losetup.args(["--find", "--show"]).arg(image).env("PATH", sbin_path()))?.ok()?;
         fs::create_dir_all(&point).at(&point)?;
-        let fs = LoopFs { device: device.trim().to_owned(), point, kind };
+        let mut fs = LoopFs { device: device.trim().to_owned(), point, kind, can_shut_down: true };
         fs.mount()?;
+        fs.can_shut_down = kind != Kind::Btrfs || kernel_features::can_shut_down(&fs.point)?;
         Ok(fs)
     }
 
@@ -124,18 +129,14 @@ impl LoopFs {
     }
 
     /// The power goes: nothing more reaches the device, and everything on it fails from now on.
-    /// Before Linux 6.19, a btrfs still answers reads from its cache.
+    /// A btrfs that cannot be shut down still answers reads from its cache.
     pub fn lose_power(&self) -> anyhow::Result<()> {
-        if self.can_shut_down() { self.shut_down("shutdown") } else { self.disconnect() }
+        if self.can_shut_down { self.shut_down("shutdown") } else { self.disconnect() }
     }
 
     /// Commits the journal, and then loses power.
     pub fn commit_and_lose_power(&self) -> anyhow::Result<()> {
-        if self.can_shut_down() { self.shut_down("shutdown -f") } else { self.sync().and_then(|()| self.disconnect()) }
-    }
-
-    fn can_shut_down(&self) -> bool {
-        self.kind != Kind::Btrfs || Need::Linux(6, 19).what_lacks().is_none()
+        if self.can_shut_down { self.shut_down("shutdown -f") } else { self.sync().and_then(|()| self.disconnect()) }
     }
 
     fn shut_down(&self, command: &str) -> anyhow::Result<()> {
@@ -164,7 +165,7 @@ impl LoopFs {
     /// Unmounts it, passes the path of its device to `work`, and mounts it again.
     pub fn while_unmounted<T>(&self, work: impl FnOnce(&str) -> anyhow::Result<T>) -> anyhow::Result<T> {
         rustix::mount::unmount(&self.point, UnmountFlags::NOFOLLOW).at(&self.point)?;
-        if !self.can_shut_down() {
+        if !self.can_shut_down {
             loop_device::reconnect(Path::new(&self.device))?;
         }
         let result = work(&self.device)?;
@@ -248,6 +249,18 @@ impl Drop for Frozen {
         if let Err(error) = thawed.and_then(|ran| ran.ok()) {
             eprintln!("{} stays frozen: {error:#}", self.point.display());
         }
+    }
+}
+
+/// Thaws every loop file system on or below a directory.
+#[allow(unsafe_code)]
+pub(crate) fn thaw_below(directory: &Path) {
+    let mounts = kernel_mounts::all().into_iter();
+    let loops = mounts.filter(|mount| mount.point.starts_with(directory) && mount.source.starts_with("/dev/loop"));
+    // A file system that cannot be opened has been shut down, and one that refuses the request is not frozen.
+    for root in loops.filter(|mount| !mount.fs_type.starts_with("fuse")).flat_map(|mount| File::open(mount.point)) {
+        // SAFETY: this request reads and writes no memory.
+        unsafe { libc::ioctl(root.as_raw_fd(), FITHAW, 0) };
     }
 }
 

@@ -137,6 +137,8 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         if matches!(self.child.try_wait(), Ok(None)) {
+            // Unmounting writes dirty pages back, which a stuck mount would never finish.
+            kernel_mounts::abort_below(&self.point);
             kernel_mounts::detach_below(&self.point);
             let _ = self.child.kill(); // it may have ended with its mount
             let _ = self.child.wait();

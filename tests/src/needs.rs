@@ -1,6 +1,7 @@
 //! What a machine must have for a test. A test never passes without it: `tests/run.sh` surveys the prerequisites first
 //! and has nextest skip the tests that lack one, and a test that is run anyway fails.
 
+use crate::kernel_features::Feature;
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -33,8 +34,8 @@ pub enum Need {
     GitCheckout,
     /// /var/tmp is on the root file system.
     ScratchOnRoot,
-    /// This major and minor version of Linux, or a later one.
-    Linux(u32, u32),
+    /// A kernel with this feature. List it after what its probe needs.
+    Kernel(Feature),
 }
 
 /// Names the file that a survey appends to. During a survey tests only report what they lack, and do not run.
@@ -98,12 +99,10 @@ impl Need {
                 .then(|| "the kernel has no EROFS".to_owned()),
             Need::GitCheckout => (!crate::run::project_dir().join(".git").exists())
                 .then(|| "the project's directory is not a git repository".to_owned()),
-            Need::Linux(major, minor) => {
-                let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-                let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|text| text.parse::<u32>().ok());
-                let running = (numbers.next().flatten(), numbers.next().flatten());
-                (running < (Some(*major), Some(*minor))).then(|| format!("it needs Linux {major}.{minor}"))
-            }
+            Need::Kernel(feature) => match feature.is_present() {
+                Ok(is_present) => (!is_present).then(|| format!("the kernel lacks {feature:?}")),
+                Err(error) => Some(format!("the probe for {feature:?} has failed: {error:#}")),
+            },
             Need::ScratchOnRoot => {
                 let device = |path: &str| rustix::fs::stat(path).map(|stat| stat.st_dev).ok();
                 (device("/") != device("/var/tmp")).then(|| "/var/tmp is not on the root file system".to_owned())

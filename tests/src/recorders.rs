@@ -6,6 +6,7 @@ use crate::at::At as _;
 use crate::case::say;
 use crate::eventually::{eventually, eventually_ok};
 use crate::pace::Pace;
+use crate::watchdog::Failure;
 use anyhow::{Context as _, bail, ensure};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -158,6 +159,7 @@ impl Recorders {
     /// Ends them; none may have met an error, which comes before `outcome`. Then everything acknowledged is there, seen
     /// through a mount.
     pub fn end(self, outcome: anyhow::Result<()>, root: &Path) -> anyhow::Result<()> {
+        let _failure = Failure::of(&outcome);
         self.common.stop.store(true, Ordering::Relaxed);
         let counts = self.counts.clone();
         let ended: Vec<anyhow::Result<()>> =

@@ -3,9 +3,9 @@
 //! directory; the next test finds it by its name, sees that its process is gone, and clears it the same way.
 
 use crate::at::At as _;
-use crate::kernel_mounts;
 use crate::process::{Process, find_processes, state_of};
 use crate::run::run;
+use crate::{kernel_mounts, loop_fs};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -51,11 +51,6 @@ impl Scratch {
     pub fn path(&self) -> &Path {
         &self.path
     }
-
-    /// Ends the processes that work in it, so that whoever waits for one of them goes on.
-    pub fn end_processes(&self) {
-        end_processes(&self.path);
-    }
 }
 
 impl Drop for Scratch {
@@ -89,11 +84,21 @@ fn clear(path: &Path) {
     // An image may lie in a mount of its own: once that is gone, its path says nothing.
     let devices = loops_below(path);
     // Clients first: a client whose server is gone waits for it.
+    kernel_mounts::abort_below(path);
+    loop_fs::thaw_below(path);
     kernel_mounts::detach_below(path);
     end_processes(path);
     detach(devices);
     if let Err(error) = fs::remove_dir_all(path) {
         eprintln!("cannot remove {}: {error}", path.display());
+    }
+}
+
+/// Lets everything go on that waits for a mount, a frozen disk or a program in these directories.
+pub fn release(directories: &[PathBuf]) {
+    // A program cannot be killed while it waits for one of the first two, which may be in another directory.
+    for step in [kernel_mounts::abort_below, loop_fs::thaw_below, end_processes] {
+        directories.iter().for_each(|directory| step(directory));
     }
 }
 

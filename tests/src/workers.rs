@@ -6,6 +6,7 @@ use crate::case::say;
 use crate::eventually::eventually_ok;
 use crate::needs::is_soak;
 use crate::pace::Pace;
+use crate::watchdog::Failure;
 use anyhow::{anyhow, ensure};
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -102,6 +103,7 @@ impl Workers {
     /// Ends them; none may have met an error. That comes before `outcome`, the test's own, which it may explain. Gives how
     /// many files each has made.
     pub fn end(self, outcome: anyhow::Result<()>) -> anyhow::Result<Vec<u64>> {
+        let _failure = Failure::of(&outcome);
         self.stop.store(true, Ordering::Relaxed);
         let ended: Vec<anyhow::Result<()>> =
             self.threads.into_iter().map(|worker| worker.join().expect("a worker panicked")).collect();

@@ -4,6 +4,7 @@ use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::VOLUME;
 use brickfs_tests::run::project_dir;
@@ -85,7 +86,7 @@ fn the_hook_refuses_to_start_without_the_volume() {
 
 #[test]
 fn an_idmapped_mount_stores_the_container_s_own_ids() {
-    case(&[LXC, &[Need::Linux(6, 12)]].concat(), |case| {
+    case(&[LXC, &[Need::Kernel(Feature::FuseIdmap)]].concat(), |case| {
         let world = World::start(case, 1, "idmap")?;
         let alpha = &world.alpha;
         alpha.sh("mkdir $VOLUME/www")?.ok()?;
@@ -111,7 +112,7 @@ fn an_idmapped_mount_stores_the_container_s_own_ids() {
 
 #[test]
 fn a_user_in_a_container_restores_a_deleted_tree_from_the_snapshot_directory() {
-    case(&[LXC, &[Need::Linux(6, 12)]].concat(), |case| {
+    case(&[LXC, &[Need::Kernel(Feature::FuseIdmap)]].concat(), |case| {
         let world = World::start(case, 1, "idmap")?;
         let alpha = &world.alpha;
         world.nodes.brickctl(1, &["volume", "set", VOLUME, "snapshot-directory", "on"])?.ok()?;

@@ -4,6 +4,7 @@ use crate::hosts::{Host, LXC, WITHIN, World, must_contain, must_print};
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::needs::Need;
 use brickfs_tests::run::project_dir;
 
@@ -164,7 +165,7 @@ fn a_store_of_release_0_2_runs_and_survives_killed_conversions() {
 
 #[test]
 fn a_host_without_loop_devices_uses_directories() {
-    case(&[LXC, &[Need::Linux(6, 1)]].concat(), |case| {
+    case(&[LXC, &[Need::Kernel(Feature::FuseTmpfile)]].concat(), |case| {
         let world = World::start(case, 1, "rw")?;
         let alpha = &world.alpha;
         alpha.sh("mount -o bind,nodev /dev/loop-control /dev/loop-control; brickctl image rm base")?.ok()?;

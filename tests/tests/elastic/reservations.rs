@@ -5,6 +5,7 @@ use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::{Copies, VOLUME};
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
 use brickfs_tests::nodes::brick_on;
@@ -56,7 +57,7 @@ fn check(brick: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn moves_from_ext4_xfs_and_tmpfs_keep_reserved_space() {
-    case(&[LOOP_MOUNT, &[Need::Linux(6, 5)]].concat(), |case| {
+    case(&[LOOP_MOUNT, &[Need::Kernel(Feature::Cachestat)]].concat(), |case| {
         let mut pool = Pool::start_in(disks(case, 0)?, 1, 1, (1, 1))?;
         let mount = pool.mount("m")?;
         reserve(mount.path())?;

@@ -13,6 +13,7 @@ use brickfs_tests::run::{programs_dir, shell};
 use brickfs_tests::scrub::Scrub;
 use brickfs_tests::site::{self, Site, errno};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
+use brickfs_tests::watchdog;
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
@@ -65,7 +66,7 @@ fn snapshot_pgbench(kind: Kind, scale: u32, transactions: u64) {
         let done = |postgres: &Postgres| {
             Ok::<u64, anyhow::Error>(postgres.value("SELECT count(*) FROM pgbench_history")?.parse()?)
         };
-        let (before, after) = std::thread::scope(|scope| {
+        let (before, after) = watchdog::scope(|scope| {
             let bench = scope.spawn(|| postgres.run("pgbench", &["-c", "4", "-T", "600", "postgres"]));
             let take = || {
                 eventually("pgbench is running", PATIENCE, || done(&postgres).is_ok_and(|count| count > transactions))?;
@@ -164,7 +165,7 @@ fn a_striped_volume_is_restored_although_a_node_dies_meanwhile() {
 
         pool.nodes.pause(3)?;
         let socket = pool.nodes.socket(1);
-        std::thread::scope(|scope| {
+        watchdog::scope(|scope| {
             let line = r#""$1/brickctl" --socket "$2" -y snapshot restore vol good"#;
             let restore = scope.spawn(|| shell(line, &[&programs_dir()?, &socket])?.ok());
             let is_waiting = || pool.snapshot("list", &[]).is_ok_and(|it| it.stdout.contains("restoring 'good'"));
@@ -194,7 +195,7 @@ fn a_restore_that_a_start_of_the_volume_cancels_fails() {
         // The brick hangs when it opens this. A dead node would be skipped.
         shell(r#"cd "$1"/.brickfs/snapshots/[0-9]* && mkfifo .brickfs/reserved"#, &[&pool.path(0, 2)])?.ok()?;
         let socket = pool.nodes.socket(1);
-        std::thread::scope(|scope| {
+        watchdog::scope(|scope| {
             let line = r#""$1/brickctl" --socket "$2" -y snapshot restore vol s"#;
             let restore = scope.spawn(|| shell(line, &[&programs_dir()?, &socket])?.refused(1));
             let is_waiting = || pool.snapshot("list", &[]).is_ok_and(|it| it.stdout.contains("restoring 's'"));

@@ -4,6 +4,7 @@ use crate::pool::Pool;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::Copies;
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::needs::Need;
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::site::errno;
@@ -14,7 +15,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, chown};
 use std::path::Path;
 
-const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Linux(6, 1)];
+const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Kernel(Feature::FuseTmpfile)];
 /// Enough that some get a name on their own set and some on another.
 const FILES: usize = 8;
 

@@ -3,6 +3,7 @@
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::cluster::Cluster;
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::needs::Need;
 use brickfs_tests::run::shell;
 use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
@@ -10,7 +11,7 @@ use std::fs::{self, File, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 
-const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Overlay, Need::Linux(6, 1)];
+const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::Overlay, Need::Kernel(Feature::FuseTmpfile)];
 const CAPABILITY: &str = "security.capability";
 /// `cap_net_raw+ep`
 const NET_RAW: [u32; 5] = [0x0200_0001, 1 << 13, 0, 0, 0];

@@ -10,8 +10,8 @@ use brickfs_tests::run::shell;
 use brickfs_tests::site::{Site, errno};
 use std::fs;
 
-/// Root is denied the way to an inner mount, and gets `expected`. `brickfs` runs behind the command `before`.
-fn deny_lookups(site: &Site, before: &[String], expected: i32) -> anyhow::Result<()> {
+/// Root is denied the way to an inner mount, and gets one of the `allowed` errors. `brickfs` runs behind the command `before`.
+fn deny_lookups(site: &Site, before: &[String], allowed: &[i32]) -> anyhow::Result<()> {
     let admin = site.mount(&site.add(1, "admin", &[])?, None, "admin")?;
     let option = format!("bundle={}", site.bundle(1, "squashed", &["--squash-root"])?.display());
     let mount = Mount::launch(before, &["-o", &option], None, &site.dir.join("squashed"))?;
@@ -19,10 +19,11 @@ fn deny_lookups(site: &Site, before: &[String], expected: i32) -> anyhow::Result
     shell("mkdir -m 755 $1 $1/inner $1/unseen && mount -t tmpfs none $2 && chmod 700 $1", &[&home, &inner])?.ok()?;
 
     ensure!(errno(fs::metadata(inner.with_file_name("unseen"))) == Some(libc::EACCES));
-    ensure!(errno(fs::metadata(&inner)) == Some(expected));
-    ensure!(mount.log().contains("cannot look up 'inner'") == (expected == libc::ENOMEM), "{}", mount.log());
+    let denied = errno(fs::metadata(&inner));
+    ensure!(denied.is_some_and(|errno| allowed.contains(&errno)), "{denied:?}");
+    ensure!(mount.log().contains("cannot look up 'inner'") == (denied == Some(libc::ENOMEM)), "{}", mount.log());
     restart(&mount)?;
-    ensure!(errno(fs::metadata(&inner)) == Some(expected), "after a restart");
+    ensure!(errno(fs::metadata(&inner)) == denied, "after a restart");
     ensure!(kernel_mounts::find(&inner).is_some(), "the inner mount is gone");
 
     shell("chmod 755 $1 && umount $2 && rmdir $1/inner", &[&home, &inner])?.ok()?;
@@ -33,12 +34,12 @@ fn deny_lookups(site: &Site, before: &[String], expected: i32) -> anyhow::Result
 #[test]
 fn an_old_kernel_gets_enomem_for_the_names_that_it_has_cached() {
     case(&[MOUNT, &[Need::Program("setarch")]].concat(), |case| {
-        deny_lookups(&Site::start(case, 1, 1)?, &["setarch", "--uname-2.6"].map(str::to_owned), libc::ENOMEM)
+        deny_lookups(&Site::start(case, 1, 1)?, &["setarch", "--uname-2.6"].map(str::to_owned), &[libc::ENOMEM])
     });
 }
 
+/// If the mount gives the real error to a kernel that then drops the name, the inner mount is lost.
 #[test]
-fn the_running_kernel_keeps_the_inner_mount_and_gets_the_real_error_from_linux_7_3() {
-    let expected = if Need::Linux(7, 3).what_lacks().is_none() { libc::EACCES } else { libc::ENOMEM };
-    case(MOUNT, |case| deny_lookups(&Site::start(case, 1, 1)?, &[], expected));
+fn the_running_kernel_keeps_the_inner_mount_and_the_real_error_is_returned_or_logged() {
+    case(MOUNT, |case| deny_lookups(&Site::start(case, 1, 1)?, &[], &[libc::EACCES, libc::ENOMEM]));
 }

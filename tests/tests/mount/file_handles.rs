@@ -11,6 +11,7 @@ use brickfs_tests::copies::Copies;
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::file_handles::{Handle, TreeHandles, evict_inodes};
 use brickfs_tests::impostor::Shown;
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::shell;
 use brickfs_tests::site::{Site, VOLUME, WITHIN, errno, greet};
@@ -118,7 +119,7 @@ fn a_set_that_is_down_makes_no_handle_stale() {
 
 #[test]
 fn a_confined_client_gains_no_access_through_a_handle() {
-    case(&[Need::Root, Need::Fuse, Need::Linux(6, 9)], |case| {
+    case(&[Need::Root, Need::Fuse, Need::Kernel(Feature::FuseWithoutHandles)], |case| {
         let site = Site::start(case, 1, 1)?;
         let mount = |name: &str, rights: &[&str], path: &str, options: &str| {
             let machine = site.add(1, name, &[&["--volume", VOLUME], rights].concat())?;

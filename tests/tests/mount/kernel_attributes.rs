@@ -6,6 +6,7 @@ use brickfs_tests::case::{case, say};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::eventually::eventually;
 use brickfs_tests::needs::{MOUNT, is_soak};
+use brickfs_tests::watchdog;
 use std::fs::{self, File, Permissions};
 use std::io::Read as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
@@ -146,7 +147,7 @@ fn a_reader_gets_no_zeros_when_another_mount_truncates_its_file() {
             let (written, read, reads) = (cluster.mount().join(&name), mount.path().join(&name), AtomicUsize::new(0));
             // The mount keeps a smaller file in its own cache.
             fs::write(&written, vec![1; 300_000]).at(&written)?;
-            std::thread::scope(|scope| {
+            watchdog::scope(|scope| {
                 let reader = scope.spawn(|| read_until_empty(&read, &reads));
                 let has_read = eventually("the reader reads", WITHIN, || reads.load(Ordering::SeqCst) >= 5);
                 File::create(&written).at(&written)?;

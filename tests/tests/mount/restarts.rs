@@ -9,7 +9,7 @@ use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mapping::Mapping;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, Need};
-use brickfs_tests::process::{Process, sleeping_in, state_of, worker_of};
+use brickfs_tests::process::{Process, sleeping_in, worker_of};
 use brickfs_tests::run::{program, run, shell};
 use brickfs_tests::site::{self, Site, errno};
 use brickfs_tests::{kernel_mounts, lease};
@@ -30,7 +30,7 @@ fn open(path: &Path) -> std::io::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-fn wait_for_log(mount: &Mount, words: &str, count: usize) -> anyhow::Result<()> {
+pub fn wait_for_log(mount: &Mount, words: &str, count: usize) -> anyhow::Result<()> {
     eventually(words, SOON, || mount.log().matches(words).count() >= count).with_context(|| mount.log())
 }
 
@@ -42,7 +42,7 @@ pub fn restart(mount: &Mount) -> anyhow::Result<()> {
 }
 
 /// The threads of a process, each with its name.
-fn threads_of(process: &Process) -> Vec<(u32, String)> {
+pub fn threads_of(process: &Process) -> Vec<(u32, String)> {
     let threads = fs::read_dir(format!("/proc/{}/task", process.pid())).into_iter().flatten().flatten();
     let describe = |thread: fs::DirEntry| {
         let name = fs::read_to_string(thread.path().join("comm")).ok()?;
@@ -286,86 +286,6 @@ fn killing_the_main_process_ends_the_mount() {
         mount.main_process()?.kill()?;
         ensure!(worker.has_ended_within(SOON)?, "the serving process is left");
         ensure!(errno(fs::read_dir(mount.path())) == Some(libc::ENOTCONN));
-        Ok(())
-    });
-}
-
-/// The mount drops the pages of a locked file when its server is silent, and waits for a page that is being read.
-fn kill_while_it_waits_for_its_own_request(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
-    let path = mount.path().join("file");
-    fs::write(&path, vec![1; 1 << 20])?;
-    let (file, worker) = (open(&path)?, mount.process()?);
-    locks::set(&file, Lock::Exclusive, (0, 0))?;
-    let notifies = |name: &str| matches!(name, "brickfs-inval" | "brickfs-relay");
-    let is_stuck =
-        || threads_of(&worker).iter().any(|(id, name)| notifies(name.as_str()) && state_of(*id) == Some('D'));
-    cluster.brickd()?.signal(Signal::STOP)?;
-    let killed = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::WillNeed)
-        .map_err(Into::into)
-        .and_then(|()| eventually("the invalidation waits", SOON, is_stuck))
-        .and_then(|()| worker.kill());
-    cluster.brickd()?.signal(Signal::CONT)?;
-    killed
-}
-
-#[test]
-fn a_process_that_is_killed_while_it_waits_for_its_own_request_is_replaced() {
-    case(&[MOUNT, &[Need::Linux(6, 9)]].concat(), |case| {
-        lease::shorten_to(Duration::from_secs(6));
-        let (cluster, mount) = one_brick(&case.in_memory()?, "strict")?;
-        kill_while_it_waits_for_its_own_request(&cluster, &mount)?;
-        wait_for_log(&mount, "restarted", 1)?;
-        ensure!(mount.log().contains("waits for its own requests"));
-        ensure!(fs::read(mount.path().join("file"))?.len() == 1 << 20);
-        Ok(())
-    });
-}
-
-/// Before Linux 6.9, the main process cannot fail the requests that the serving one has read.
-#[test]
-fn on_an_old_kernel_a_process_that_waits_for_its_own_request_exits_without_help() {
-    case(&[MOUNT, &[Need::Program("setarch")]].concat(), |case| {
-        lease::shorten_to(Duration::from_secs(6));
-        let dir = case.in_memory()?;
-        let mut cluster = Cluster::empty(&dir)?;
-        cluster.add_started_volume(VOLUME, &[dir.join("brick")])?;
-        let (before, socket) = (["setarch", "--uname-2.6"].map(str::to_owned), cluster.socket().display().to_string());
-        let args = ["--socket", &socket, "-o", "strict"];
-        let mount = Mount::launch(&before, &args, Some(&format!("localhost:/{VOLUME}")), &dir.join("mnt"))?;
-        kill_while_it_waits_for_its_own_request(&cluster, &mount)?;
-        wait_for_log(&mount, "restarted", 1)?;
-        ensure!(!mount.log().contains("waits for its own requests"), "{}", mount.log());
-        ensure!(fs::read(mount.path().join("file"))?.len() == 1 << 20);
-        Ok(())
-    });
-}
-
-/// As in a pod, the main process sees no /sys/fs/fuse/connections. Without /dev/fuse it cannot free the serving process.
-#[test]
-fn a_process_that_cannot_be_freed_leaves_a_dead_mount_also_without_sysfs() {
-    case(&[MOUNT, &[Need::Program("unshare"), Need::Program("nsenter"), Need::Linux(6, 9)]].concat(), |case| {
-        lease::shorten_to(Duration::from_secs(6));
-        let dir = case.in_memory()?;
-        let mut cluster = Cluster::empty(&dir)?;
-        cluster.add_started_volume(VOLUME, &[dir.join("brick")])?;
-        let (here, socket) = (std::process::id().to_string(), cluster.socket().display().to_string());
-        let (before, point) = (["unshare", "--mount"].map(str::to_owned), dir.join("mnt"));
-        let args = ["-N", &here, "--socket", &socket, "-o", "strict"];
-        let mount = Mount::launch(&before, &args, Some(&format!("localhost:/{VOLUME}")), &point)?;
-        let hide = "nsenter -m -t $1 sh -c 'mount -t tmpfs none /sys/fs/fuse && mount --bind /dev/null /dev/fuse'";
-        shell(hide, &[&mount.main_process()?.pid().to_string()])?.ok()?;
-        kill_while_it_waits_for_its_own_request(&cluster, &mount)?;
-        ensure!(
-            mount.main_process()?.has_ended_within(SOON)? && mount.log().contains("cannot exit"),
-            "{}",
-            mount.log()
-        );
-        if mount.log().contains("cannot abort") {
-            // Any access would hang, also that of the test's cleanup.
-            rustix::mount::unmount(&point, rustix::mount::UnmountFlags::FORCE).ok();
-            anyhow::bail!("the connection is still open");
-        }
-        ensure!(errno(fs::read_dir(&point)) == Some(libc::ENOTCONN));
         Ok(())
     });
 }

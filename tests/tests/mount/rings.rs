@@ -10,6 +10,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::polling;
 use brickfs_tests::process::Process;
+use brickfs_tests::watchdog;
 use rustix::fs::XattrFlags;
 use rustix::process::Signal;
 use std::fs;
@@ -93,7 +94,7 @@ fn must_use_rings(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
         })?;
         Ok(set_flag(replies, 0)?)
     };
-    std::thread::scope(|scope| {
+    watchdog::scope(|scope| {
         let asker = while_stopped(server, || {
             set_flag(calls, POLLING)?;
             let asker = scope.spawn(ask);

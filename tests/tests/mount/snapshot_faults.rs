@@ -7,6 +7,7 @@ use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::run::shell;
+use brickfs_tests::watchdog;
 use std::fs;
 use std::time::Duration;
 
@@ -27,7 +28,7 @@ fn a_lookup_waits_for_the_parts_of_a_striped_file() {
         let size = |name: u32| rustix::fs::statat(&monday, name.to_string(), rustix::fs::AtFlags::empty());
         size(1)?;
         volume.nodes.pause(2)?;
-        std::thread::scope(|scope| {
+        watchdog::scope(|scope| {
             let lookups: Vec<_> = (2..=12).map(|name| scope.spawn(move || size(name))).collect();
             std::thread::sleep(STALL);
             volume.nodes.resume(2)?;

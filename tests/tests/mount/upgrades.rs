@@ -13,6 +13,7 @@ use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::process::{Process, sleeping_in};
 use brickfs_tests::run::{Ran, program, run, shell};
 use brickfs_tests::site::{self, Site, errno};
+use brickfs_tests::watchdog;
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
 use std::fs::{self, File};
@@ -194,7 +195,7 @@ fn the_new_program_serves_after_a_crash_even_if_its_file_is_gone() {
 fn fail_trial(cluster: &Cluster, mount: &Mount, fault: Option<Signal>, words: &str) -> anyhow::Result<()> {
     let old = mount.process()?.pid();
     cluster.brickd()?.signal(Signal::STOP)?;
-    let failed = std::thread::scope(|scope| {
+    let failed = watchdog::scope(|scope| {
         let command = scope.spawn(|| must_fail(mount.path(), words));
         let main = mount.main_process()?.pid();
         let is_new = |process: &Process| ![old, main].contains(&process.pid());
@@ -245,7 +246,7 @@ fn the_mount_restarts_if_neither_program_can_read_the_state() {
         let is_state =
             |path: &PathBuf| fs::read_link(path).is_ok_and(|it| it.to_string_lossy().contains("brickfs-handover"));
         cluster.brickd()?.signal(Signal::STOP)?;
-        let failed = std::thread::scope(|scope| {
+        let failed = watchdog::scope(|scope| {
             let command = scope.spawn(|| must_fail(mount.path(), "see the mount's log"));
             let find = || held().and_then(|all| all.flatten().map(|it| it.path()).find(is_state)).context("none");
             File::create(eventually_ok("the main process holds the state", SOON, find)?)?;
@@ -307,7 +308,7 @@ fn of_two_commands_at_once_one_upgrades_and_the_other_is_told_to_wait() {
         let (_cluster, mount) = one_brick(&case.in_memory()?, "rw")?;
         let worker = mount.process()?;
         worker.signal(Signal::STOP)?;
-        let mut results = std::thread::scope(|scope| {
+        let mut results = watchdog::scope(|scope| {
             let commands = [(); 2].map(|()| scope.spawn(|| try_upgrade(mount.path())));
             let refused = eventually("one is refused", SOON, || commands.iter().any(|it| it.is_finished()));
             worker.signal(Signal::CONT).and(refused)?;

@@ -13,6 +13,7 @@ use brickfs_tests::nodes::Nodes;
 use brickfs_tests::pjdfstest::{Part, Suite, TESTS_WITHOUT_REMOUNT_MIN};
 use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree};
+use brickfs_tests::watchdog;
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
@@ -64,7 +65,7 @@ fn programs_leave_the_same_trees(case: &Case, sets: usize, replica: usize) -> an
     let (mount, other) = (copies.mount_with(3, "queueing", WRITEBACK)?, copies.mount_with(3, "other", &[])?);
     let (victim, brick) = copies.members(0)[0].clone();
     shell(PREPARE, &[&local, &mount.path()])?.ok()?;
-    std::thread::scope(|scope| {
+    watchdog::scope(|scope| {
         let work = scope.spawn(|| shell(WORK, &[&local, &mount.path()])?.ok());
         let has_begun =
             || ["tar", "cp"].iter().any(|name| fs::read_dir(brick.join(name)).is_ok_and(|it| it.count() > 0));
@@ -170,7 +171,7 @@ fn a_sync_and_a_snapshot_wait_for_changes_that_were_answered_without_a_server() 
             // The write can be sent only when the mount has heard of the create.
             mount.process()?.signal(Signal::STOP)?;
             copies.nodes.resume(1)?;
-            std::thread::scope(|scope| {
+            watchdog::scope(|scope| {
                 let waiting = scope.spawn(|| copies.nodes.brickctl(1, command)?.ok());
                 let has_returned = eventually("", Duration::from_secs(1), || waiting.is_finished()).is_ok();
                 mount.process()?.signal(Signal::CONT)?;

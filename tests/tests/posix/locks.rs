@@ -11,6 +11,7 @@ use brickfs_tests::locks::{self, Found, Lock, is_refused};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::process::sleeping_in;
+use brickfs_tests::watchdog;
 use rustix::fs::FlockOperation;
 use rustix::process::Signal;
 use std::fs::{self, File, OpenOptions};
@@ -109,7 +110,7 @@ fn who_waits_gets_the_lock_when_it_is_given_back_and_not_before() {
         let (_cluster, other, ours, theirs) = two_mounts(case)?;
         locks::set(&ours, Lock::Exclusive, ALL)?;
         let (sender, told) = mpsc::channel();
-        std::thread::scope(|scope| -> anyhow::Result<()> {
+        watchdog::scope(|scope| -> anyhow::Result<()> {
             scope.spawn(|| {
                 let result = locks::wait(&theirs, Lock::Exclusive, (7, 1));
                 sender.send(result).ok();
@@ -132,7 +133,7 @@ fn a_circle_of_waiting_is_refused() {
         let (_cluster, other, ours, theirs) = two_mounts(case)?;
         locks::set(&ours, Lock::Exclusive, (0, 1))?;
         locks::set(&theirs, Lock::Exclusive, (1, 1))?;
-        std::thread::scope(|scope| -> anyhow::Result<()> {
+        watchdog::scope(|scope| -> anyhow::Result<()> {
             // Whoever closes the circle is told, and gives up what it has; the other goes on then.
             fn ask(file: &File, at: (i64, i64)) -> std::io::Result<()> {
                 let result = locks::wait(file, Lock::Exclusive, at);
@@ -312,7 +313,7 @@ fn what_one_thread_gets_after_another_has_unlocked_is_given_back_at_its_own_unlo
         let (_cluster, other, ours, theirs) = two_mounts(case)?;
         for _ in 0..20 {
             locks::set(&theirs, Lock::Exclusive, ALL)?;
-            std::thread::scope(|scope| -> anyhow::Result<()> {
+            watchdog::scope(|scope| -> anyhow::Result<()> {
                 let waiting = scope.spawn(|| locks::wait(&ours, Lock::Exclusive, (0, 1)));
                 // Another thread of the same process gives back all that the process has, which is nothing yet or all.
                 locks::set(&ours, Lock::None, (100, 1))?;
@@ -337,7 +338,7 @@ fn locks_outlive_a_restart_of_brickd() {
             locks::set(&ours, Lock::Exclusive, (0, 10))?;
             locks::set(&theirs, Lock::Shared, (20, 10))?;
             let (sender, told) = mpsc::channel();
-            std::thread::scope(|scope| -> anyhow::Result<()> {
+            watchdog::scope(|scope| -> anyhow::Result<()> {
                 scope.spawn(|| sender.send(locks::wait(&theirs, Lock::Exclusive, (5, 1))).ok());
                 ensure!(told.recv_timeout(Duration::from_millis(100)).is_err());
                 match round {

@@ -9,6 +9,7 @@ use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mapping::Mapping;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::run::run;
+use brickfs_tests::watchdog;
 use rustix::fs::{Dir, OFlags, fcntl_setfl};
 use std::fs::{self, File, Permissions};
 use std::io::{Read as _, Write as _};
@@ -192,7 +193,7 @@ fn who_follows_a_file_that_is_appended_to_reads_only_what_was_written() {
         let path = cluster.mount().join("log");
         let mut log = File::options().append(true).create(true).open(&path).at(&path)?;
         let readers = [File::open(&path)?, File::open(&path)?];
-        std::thread::scope(|scope| {
+        watchdog::scope(|scope| {
             let readers = readers.map(|file| scope.spawn(move || follow(file, RECORDS * RECORD.len())));
             (0..RECORDS).try_for_each(|_| log.write_all(&RECORD))?;
             readers.into_iter().try_for_each(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)

@@ -12,6 +12,7 @@ use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::postgres::Postgres;
 use brickfs_tests::run::run;
 use brickfs_tests::sqlite::Sqlite;
+use brickfs_tests::watchdog;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use std::fs;
@@ -273,7 +274,7 @@ fn fio_reads_what_it_wrote() {
             run(&mut command)?.ok().map(|_| ()).with_context(|| format!("fio {mode}"))
         };
         let is_under_way = || fs::read_dir(writer.path()).is_ok_and(|files| files.count() > 2);
-        std::thread::scope(|scope| -> anyhow::Result<()> {
+        watchdog::scope(|scope| -> anyhow::Result<()> {
             let writing = scope.spawn(|| fio(writer.path(), "--do_verify=1"));
             eventually("fio writes", PATIENCE, is_under_way)?;
             cluster.kill_brickd()?;

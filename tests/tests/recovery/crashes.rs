@@ -13,6 +13,7 @@ use brickfs_tests::load::{Progress, run_under_faults};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::process::{Process, sleeping_in};
+use brickfs_tests::watchdog;
 use brickfs_tests::writer::Writer;
 use rustix::process::Signal;
 use std::fs::{self, File};
@@ -193,7 +194,7 @@ fn a_mount_waits_as_long_as_it_was_told_and_then_says_eio() {
         let file = File::options().read(true).write(true).open(&path).at(&path)?;
         cluster.kill_brickd()?;
         let root = mount.path();
-        thread::scope(|scope| -> anyhow::Result<()> {
+        watchdog::scope(|scope| -> anyhow::Result<()> {
             // At once: in the kernel none of these waits for another.
             let stat = || must_give_up("stat", || fs::symlink_metadata(root.join("other")).map(drop));
             let list = || must_give_up("readdir", || fs::read_dir(root)?.try_for_each(|entry| entry.map(drop)));

@@ -4,6 +4,7 @@ use crate::volume_sync::start;
 use anyhow::ensure;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::{Copies, VOLUME};
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::loop_fs::LoopFs;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
@@ -15,7 +16,7 @@ use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
 
 fn needs() -> Vec<Need> {
-    [LOOP_MOUNT, &[Need::Linux(6, 18)]].concat()
+    [LOOP_MOUNT, &[Need::Kernel(Feature::FuseblkSyncfs)]].concat()
 }
 
 /// The mount and its root directory.

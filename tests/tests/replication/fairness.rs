@@ -5,6 +5,7 @@ use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::{eventually, eventually_ok};
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::loop_fs::{Kind, LoopFs, write_back_pages};
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
 use serde_json::json;
@@ -89,7 +90,7 @@ fn a_saturated_primary_slows_the_writer_and_stays_in_sync() {
 
 #[test]
 fn cached_requests_are_served_while_a_lookup_waits_for_the_disk() {
-    case(&[LOOP_MOUNT, &[Need::Linux(5, 12)]].concat(), |case| {
+    case(&[LOOP_MOUNT, &[Need::Kernel(Feature::CachedLookups)]].concat(), |case| {
         let dir = case.in_memory()?;
         let below = LoopFs::make(&dir, "below", Kind::Xfs, 512)?;
         let disk = below.make_on_it(&dir, "disk-1", Kind::Xfs, 320)?;

@@ -13,11 +13,11 @@ use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::net::Net;
 use brickfs_tests::nodes::{Nodes, name_of};
 use brickfs_tests::recorders::{Recorders, SHARED};
+use brickfs_tests::watchdog;
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::sync::mpsc;
-use std::thread;
 use std::time::{Duration, Instant};
 
 const NEEDS: &[Need] = &[
@@ -241,7 +241,7 @@ fn lose_lock_behind_a_cut(stands_still: bool) {
         eventually_ok("the lock is given away", 2 * SEEN_WITHIN, || Ok(next.try_lock()?))?;
         next.write_all_at(b"n", 0).and_then(|()| next.sync_all())?;
         let (sender, reads) = mpsc::channel();
-        let seen = thread::scope(|scope| {
+        let seen = watchdog::scope(|scope| {
             scope.spawn(|| sender.send(read()));
             let at_once = reads.recv_timeout(CACHED_WITHIN);
             if stands_still {

@@ -4,6 +4,7 @@ use crate::striped::{BLOCK, PATIENCE, Striped, pattern};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually;
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::lease;
 use brickfs_tests::needs::Need;
 use brickfs_tests::run::shell;
@@ -24,7 +25,7 @@ fn record_of(head: &Path) -> Result<Vec<u8>, Errno> {
 #[test]
 fn an_unnamed_file_cannot_be_linked_once_its_deletion_has_begun() {
     lease::shorten();
-    case(&[Need::Root, Need::Fuse, Need::Linux(6, 1)], |case| {
+    case(&[Need::Root, Need::Fuse, Need::Kernel(Feature::FuseTmpfile)], |case| {
         let mut volume = Striped::start(case, 3, 1)?;
         let mount = volume.mount("m")?;
         let file = File::options().write(true).custom_flags(libc::O_TMPFILE).open(mount.path())?;

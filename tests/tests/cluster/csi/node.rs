@@ -11,6 +11,7 @@ use brickfs_csi_proto::v1::volume_usage::Unit;
 use brickfs_csi_proto::v1::{Empty, PublishRequest, VolumeStatsRequest};
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::{eventually, eventually_ok};
+use brickfs_tests::kernel_features::Feature;
 use brickfs_tests::kernel_mounts;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::process::{Process, worker_of};
@@ -280,7 +281,7 @@ fn targets_get_their_claims_back_after_the_mount_pod_has_died() {
 
 #[test]
 fn a_target_never_shows_the_host_s_disk_while_it_is_bound_again() {
-    case(&[Need::Root, Need::Fuse, Need::Linux(6, 5)], |case| {
+    case(&[Need::Root, Need::Fuse, Need::Kernel(Feature::MountBeneath)], |case| {
         let mut driver = Driver::start(case, 1)?;
         let (id, target) = (driver.create("a", MIB)?, driver.target("pod"));
         driver.publish(&id, &target)?;
