@@ -14,7 +14,8 @@ pub fn keep_default() {
     KEEPS_DEFAULT.store(true, Ordering::Relaxed);
 }
 
-fn is_off() -> bool {
+/// Whether this test's programs are to run without polling.
+pub fn is_off() -> bool {
     !KEEPS_DEFAULT.load(Ordering::Relaxed) && !is_soak()
 }
 

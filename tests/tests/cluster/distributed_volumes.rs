@@ -9,6 +9,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::nodes::{Nodes, brick_on, free_port, name_of};
+use brickfs_tests::polling;
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there};
 use serde_json::json;
@@ -70,6 +71,7 @@ impl Wide {
 
 #[test]
 fn a_tree_over_two_nodes_is_what_a_local_one_is_through_either_node() {
+    polling::keep_default();
     case(NEEDS, |case| {
         let wide = Wide::start(case, 2)?;
         wide.is_healthy(2)?;

@@ -4,6 +4,7 @@ use crate::hosts::{LXC, WITHIN, World, must_contain, must_print};
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::polling;
 use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree};
 use std::collections::HashSet;
@@ -12,6 +13,7 @@ const BRIDGE: &str = "ip link add br0 type bridge; ip address add 172.16.1.1/24 
 
 #[test]
 fn lxc_s_own_tools_run_a_container_and_its_image_stays_unchanged() {
+    polling::keep_default();
     case(LXC, |case| {
         let world = World::start(case, 1, "rw")?;
         let alpha = &world.alpha;

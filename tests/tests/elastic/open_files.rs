@@ -7,6 +7,7 @@ use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::locks::{self, Lock, is_refused};
 use brickfs_tests::needs::MOUNT;
+use brickfs_tests::polling;
 use rustix::fs::{FlockOperation, flock};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -85,5 +86,6 @@ fn open_and_locked_files_move_on_a_distribute_volume() {
 
 #[test]
 fn open_and_locked_files_move_on_a_replicated_volume() {
+    polling::keep_default();
     case(MOUNT, |case| open_files_move(case, 3, 2));
 }

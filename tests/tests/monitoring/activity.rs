@@ -10,6 +10,7 @@ use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, brick_on, name_of};
+use brickfs_tests::polling;
 use brickfs_tests::run::{program, run};
 use brickfs_tests::site::{self, Site, errno};
 use serde_json::{Value, json};
@@ -157,6 +158,7 @@ fn a_busy_mount_that_is_evicted_loses_only_its_locks() {
 
 #[test]
 fn a_lock_keeps_its_path_after_a_rename_and_a_failover() {
+    polling::keep_default();
     case(MOUNT, |case| {
         let mut volume = Copies::start(case, 1, 2)?;
         let mount = volume.mount(3, "mount")?;

@@ -4,3 +4,4 @@ mod features;
 mod layers;
 mod manual;
 mod style;
+mod suite;

@@ -9,6 +9,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::locks::{self, Lock};
 use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::nodes::Nodes;
+use brickfs_tests::polling;
 use brickfs_tests::run::shell;
 use rustix::fs::{FallocateFlags, SeekFrom, fallocate, seek};
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ fn open(path: &Path) -> anyhow::Result<File> {
 
 #[test]
 fn size_holes_and_times_are_exact_on_another_mount() {
+    polling::keep_default();
     case(MOUNT, |case| {
         let volume = Striped::start(case, 4, 1)?;
         let (one, two) = (volume.mount("one")?, volume.mount("two")?);

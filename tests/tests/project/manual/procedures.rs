@@ -8,6 +8,7 @@ use super::transcript::{Section, Step, parse};
 use anyhow::{Context as _, bail, ensure};
 use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::polling;
 use brickfs_tests::run::project_dir;
 use std::time::Duration;
 
@@ -83,11 +84,10 @@ fn position(sections: &[Section], title: &str) -> anyhow::Result<usize> {
     sections.iter().position(|section| section.title == title).with_context(|| format!("no section '{title}'"))
 }
 
-/// Boots new machines, and sets up the cluster from source as the installation page says. `polls` keeps the servers'
-/// default of busy-polling.
-fn install(case: &Case, spare_nodes: &[&'static str], polls: bool) -> anyhow::Result<Hosts> {
+/// Boots new machines, and sets up the cluster from source as the installation page says.
+fn install(case: &Case, spare_nodes: &[&'static str]) -> anyhow::Result<Hosts> {
     let hosts = Hosts::start(&case.in_memory()?, &project_dir(), &[&CLUSTER[..], spare_nodes, &["client1"]].concat())?;
-    for node in CLUSTER.iter().chain(spare_nodes).filter(|_| !polls) {
+    for node in CLUSTER.iter().chain(spare_nodes).filter(|_| polling::is_off()) {
         hosts.on(node, r#"mkdir -p /etc/brickfs && echo 'poll = "off"' >/etc/brickfs/brickd.toml"#)?;
     }
     let mut sections = parse("install.md", &read_page("install.md")?)?;
@@ -123,9 +123,10 @@ fn check_brevity() -> anyhow::Result<()> {
 
 #[test]
 fn the_installation_page_works() {
+    polling::keep_default();
     case(NEEDS, |case| {
         check_brevity()?;
-        check_volume(&install(case, &[], true)?)
+        check_volume(&install(case, &[])?)
     });
 }
 
@@ -145,7 +146,7 @@ fn operations_by_cluster() -> anyhow::Result<Vec<Vec<Section>>> {
 fn run_on_one_cluster(case: &Case, sections: &[Section]) -> anyhow::Result<()> {
     let mut steps = sections.iter().flat_map(|section| &section.steps);
     let uses_spare = steps.any(|step| step.host == SPARE || step.command.contains(SPARE));
-    let hosts = install(case, uses_spare.then_some(SPARE).as_slice(), false)?;
+    let hosts = install(case, uses_spare.then_some(SPARE).as_slice())?;
     for section in sections {
         println!("section: {}", section.title);
         eventually_ok("the cluster and the volume are healthy", STATUS_TIMEOUT, || {
