@@ -48,6 +48,7 @@ NEXTEST_VERSION := 0.9.143
 PJDFSTEST_VERSION := 0.2.2
 FSX_VERSION := 0.3.2
 CARGO_DEB_VERSION := 3.8.0
+CARGO_DENY_VERSION := 0.19.0
 # What 'make lint' checks the Python scripts with; pip installs them into a virtual environment.
 PYTHON_LINTERS := ruff==0.17.8 mypy==2.5.0
 PYTHON_SCRIPTS := benches/scripts tests/tests
@@ -72,7 +73,7 @@ POSTGRESQL := $(if $(wildcard /usr/lib/postgresql/*/bin/pg_amcheck),,$(TOOLS)/po
 
 .PHONY: help run-deps deps system-deps downloads tools system-tools nextest deb-tools rpm-tools fuzz-tools root build \
   build-optimised release try test test-system release-check $(RELEASE_CHECKS) check lint lint-scripts reference \
-  verify fix bench sim fuzz soak lifetime image deb rpm install uninstall clean
+  verify fix audit bench sim fuzz soak lifetime image deb rpm install uninstall clean
 # Only one apt-get can run at a time, and Cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -94,6 +95,7 @@ help:
 	@echo "  make kernel-test      a smoke test, outages and disk flushes on Debian 12's own kernel, in qemu"
 	@echo "make check     lint, then run the unit tests, simulations and style checks that need no root"
 	@echo "make lint      check formatting, run clippy, and check the Python scripts with ruff and mypy"
+	@echo "make audit     check the dependencies' advisories, licences and sources (needs access to github.com)"
 	@echo "make reference regenerate docs/reference.md from the programs' help"
 	@echo "make verify    lint, build the API documentation, and run 'make test' and 'make test-system'"
 	@echo "make fix       apply formatting and clippy's suggestions"
@@ -286,6 +288,10 @@ lint-scripts:
 	$(TOOLS)/python/bin/ruff format --no-cache --check $(PYTHON_SCRIPTS)
 	$(TOOLS)/python/bin/ruff check --no-cache $(PYTHON_SCRIPTS)
 	$(TOOLS)/python/bin/mypy --strict --cache-dir $(TOOLS)/python/cache $(PYTHON_SCRIPTS)
+
+audit:
+	$(call install_tools,cargo-deny:$(CARGO_DENY_VERSION))
+	$(TOOLS)/bin/cargo-deny --locked check advisories licenses sources
 
 reference:
 	$(CARGO) build --workspace $(NOT_TESTED) --bins --test project

@@ -1,5 +1,5 @@
-# Runs .ci/run on Debian 12, and every night the parts of 'make release-check'. The Kubernetes test is left out, because
-# it needs version 1 control groups, which these runners lack.
+# Runs .ci/run on Debian 12, and every night 'make audit' and the parts of 'make release-check'. The Kubernetes test is
+# left out, because it needs version 1 control groups, which these runners lack.
 # The tests need root, FUSE, loop devices and namespaces, so the container is privileged.
 name: CI
 
@@ -15,7 +15,7 @@ permissions:
   contents: read
 
 env:
-  ALLOWED_SKIPS: real-time scheduling|it needs Linux|/var/tmp is not on the root file system|cgroup/blkio
+  ALLOWED_SKIPS: real-time scheduling|the kernel lacks|/var/tmp is not on the root file system|cgroup/(blkio|freezer)
 
 jobs:
   test:
@@ -59,3 +59,16 @@ jobs:
       - run: make ${{ matrix.part }}
         env:
           CARGO_INCREMENTAL: 0
+
+  # A new advisory concerns no particular change, so it does not fail pull requests.
+  audit:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    container:
+      image: rust:1.95-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make audit
