@@ -19,6 +19,8 @@ mod progress;
 mod shards;
 mod site;
 mod space;
+#[cfg(test)]
+mod tests;
 mod tree;
 mod users;
 
