@@ -16,6 +16,7 @@ mod file_handles;
 mod full_volumes;
 mod image_heals;
 mod inheritance;
+mod interrupted_writes;
 mod kernel_attributes;
 mod leases;
 mod leases_in_moves;

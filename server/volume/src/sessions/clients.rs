@@ -3,6 +3,7 @@
 
 use super::lock_terms::LockTerms;
 use super::lost_writes::LostWrites;
+use brickfs_common::attr::Timestamp;
 use brickfs_common::fop::Fop;
 use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_common::lock_proofs::FEATURE_LOCK_PROOFS;
@@ -391,6 +392,11 @@ impl Clients {
     /// Whether the retry of a request without a result would overwrite another client's later change.
     pub fn is_superseded(&self, client: ClientId, request: u64, fop: &Fop) -> bool {
         self.lost_writes.is_superseded(client, request) && !matches!(fop, Fop::Write { flags, .. } if flags.append)
+    }
+
+    /// When a write began that a crash or a power loss has left without a result.
+    pub fn lost_attempt(&self, asker: Asker) -> Option<Timestamp> {
+        self.lost_writes.last_attempt(asker.client, asker.request)
     }
 
     /// Whether another client may still retry a change of this object.

@@ -6,7 +6,11 @@
 //!
 //! A lost write travels with the stored results, through log rotations and heals, as an aborted result that names the range.
 //! Older releases take that record as "run again".
+//!
+//! The record also has the time of the attempt, whose ctime must not fail the retry of a queued write (`writeback`). For that alone,
+//! a write that a crash of the process has interrupted gets a record too. Its range is empty, so nothing supersedes it.
 
+use brickfs_common::attr::Timestamp;
 use brickfs_common::ids::{ClientId, SetId};
 use brickfs_records::effect::{Effect, Note, Outcome, Step};
 use brickfs_records::meta::Position;
@@ -25,6 +29,8 @@ type RequestId = (ClientId, u64);
 struct LostWrite {
     set: SetId,
     position: Position,
+    /// Of the last attempt. Release 0.5.0 stores zero.
+    time: Timestamp,
     gfid: [u8; 16],
     range: Range<u64>,
     is_superseded: bool,
@@ -36,13 +42,18 @@ impl LostWrite {
         (self.gfid, if is_short { self.range.start } else { u64::MAX }, id)
     }
 
+    /// Orders the records of one request. An interrupted attempt must not hide the range of a lost one.
+    fn rank(&self) -> (bool, Position, bool) {
+        (!self.range.is_empty(), self.position, self.is_superseded)
+    }
+
     /// The file as its own `parent` marks the record, and as `new_parent` a superseded write. The largest length is unlimited.
     fn to_record(&self, (client, request): RequestId) -> Effect {
         let file = Some((self.gfid, self.set));
         let length = u32::try_from(self.range.end - self.range.start).unwrap_or(u32::MAX);
         let (new_parent, written) = (file.filter(|_| self.is_superseded), Some((length, self.range.start)));
         let outcome = Outcome { object: file, parent: file, new_parent, written, aborted: true };
-        let (position, time) = (self.position, Default::default());
+        let (position, time) = (self.position, self.time);
         Effect { position, time, client: client.0, request, steps: Vec::new(), outcome }
     }
 
@@ -50,7 +61,8 @@ impl LostWrite {
         let Outcome { object, parent, new_parent, written, aborted } = record.outcome;
         let ((gfid, set), (length, start)) = object.filter(|_| aborted && parent == object).zip(written)?;
         let end = if length == u32::MAX { u64::MAX } else { start.saturating_add(length.into()) };
-        Some(LostWrite { set, position: record.position, gfid, range: start..end, is_superseded: new_parent.is_some() })
+        let (position, time) = (record.position, record.time);
+        Some(LostWrite { set, position, time, gfid, range: start..end, is_superseded: new_parent.is_some() })
     }
 }
 
@@ -66,8 +78,26 @@ fn changed_range(step: &Step) -> Option<([u8; 16], Range<u64>)> {
     Some((gfid, start..start.saturating_add(length)))
 }
 
-/// The records of the lost writes in the log of a brick that is being opened.
+/// The records of the lost and the interrupted writes in the log of a brick that is being opened.
 pub fn find_in_log(set: SetId, log: &[Effect], is_replica: bool, lost_power: bool) -> Vec<Effect> {
+    let mut records = find_lost(set, log, is_replica, lost_power);
+    records.extend(find_interrupted(set, log));
+    records
+}
+
+/// A write may be incomplete if it ends the log, or if the next record takes it back.
+fn find_interrupted(set: SetId, log: &[Effect]) -> impl Iterator<Item = Effect> {
+    let takes_back = |next: &Effect| next.outcome.aborted || matches!(next.steps[..], [Step::Note(Note::Void(_))]);
+    let cut = log.iter().enumerate().filter(move |(index, _)| log.get(index + 1).is_none_or(takes_back));
+    cut.filter_map(move |(_, effect)| {
+        let [Step::Write { gfid, .. }] = effect.steps[..] else { return None };
+        let (position, time) = (effect.position, effect.time);
+        let write = LostWrite { set, position, time, gfid, range: 0..0, is_superseded: false };
+        Some(write.to_record((effect.client()?, effect.request)))
+    })
+}
+
+fn find_lost(set: SetId, log: &[Effect], is_replica: bool, lost_power: bool) -> Vec<Effect> {
     let records_loss = |record: &Effect| match record.steps[..] {
         [Step::Note(Note::LostPower(_))] => true,
         [Step::Note(Note::Void(_))] => !is_replica,
@@ -84,7 +114,8 @@ pub fn find_in_log(set: SetId, log: &[Effect], is_replica: bool, lost_power: boo
         let count = counts.entry((client, gfid)).or_default();
         *count += 1;
         if *count <= PER_FILE_MAX {
-            let write = LostWrite { set, position: effect.position, gfid, range, is_superseded: false };
+            let write =
+                LostWrite { set, position: effect.position, time: effect.time, gfid, range, is_superseded: false };
             records.push(write.to_record((client, effect.request)));
         }
     }
@@ -125,11 +156,18 @@ impl LostWrites {
         false
     }
 
-    fn insert(&mut self, id: RequestId, write: LostWrite) {
-        match self.by_request.get(&id) {
-            Some(known) if (known.position, known.is_superseded) >= (write.position, write.is_superseded) => return,
-            Some(known) => drop(self.index.remove(&known.index_key(id))),
-            None if self.by_request.len() >= WRITES_MAX => return,
+    fn insert(&mut self, id: RequestId, mut write: LostWrite) {
+        let is_full = self.by_request.len() >= WRITES_MAX;
+        match self.by_request.get_mut(&id) {
+            Some(known) => {
+                write.time = write.time.max(known.time);
+                known.time = write.time;
+                if known.rank() >= write.rank() {
+                    return;
+                }
+                self.index.remove(&known.index_key(id));
+            }
+            None if is_full => return,
             None => {}
         }
         if !write.is_superseded {
@@ -156,6 +194,11 @@ impl LostWrites {
     /// Whether another client has changed the bytes of this request since it first ran.
     pub fn is_superseded(&self, client: ClientId, request: u64) -> bool {
         self.by_request.get(&(client, request)).is_some_and(|write| write.is_superseded)
+    }
+
+    /// When this request last began to run.
+    pub fn last_attempt(&self, client: ClientId, request: u64) -> Option<Timestamp> {
+        self.by_request.get(&(client, request)).map(|write| write.time)
     }
 
     /// Whether a file has any.
@@ -203,6 +246,26 @@ mod tests {
         for written in [Some((4, 0)), None] {
             let lost = find_in_log(SetId(0), &[write(1, 7, Some((4, 0))), write(2, 0, written)], true, true);
             assert_eq!(LostWrite::from_record(&lost[0]).unwrap().is_superseded, written.is_some());
+        }
+    }
+
+    #[test]
+    fn only_a_write_that_a_power_loss_has_voided_is_superseded() {
+        let write = |seq, client| Effect {
+            position: Position { epoch: 1, seq },
+            time: Timestamp { sec: seq as i64, nsec: 0 },
+            client: [client; 16],
+            request: 1,
+            steps: vec![Step::Write { gfid: [9; 16], offset: 0, length: 4, append: false }],
+            outcome: Outcome::default(),
+        };
+        for first_loses_power in [false, true] {
+            let mut writes = LostWrites::default();
+            let first = find_in_log(SetId(0), &[write(1, 7)], true, first_loses_power);
+            let second = find_in_log(SetId(0), &[write(2, 7)], true, false);
+            first.iter().chain(&second).chain([&write(3, 8)]).for_each(|record| _ = writes.note(SetId(0), record));
+            assert_eq!(writes.is_superseded(ClientId([7; 16]), 1), first_loses_power);
+            assert_eq!(writes.last_attempt(ClientId([7; 16]), 1), Some(write(2, 7).time));
         }
     }
 }

@@ -26,6 +26,8 @@ const REQUEST_WAITS: Duration = Duration::from_secs(5);
 pub const SYNC_WAITS: Duration = Duration::from_secs(30);
 /// Each replica's kernel gives a new file its own time, until the first write.
 const EMPTY_FILE_SLACK: Duration = Duration::from_secs(2);
+/// A write gets its time from the kernel, at most this long after its log record.
+const ATTEMPT_SLACK: Duration = Duration::from_secs(2);
 /// A mount's estimate of the servers' time lags by a message's delay.
 const CLOCK_SLACK: Duration = Duration::from_millis(20);
 /// A client cannot hide a change from programs that look at the ctime.
@@ -105,6 +107,9 @@ pub fn check_shared(volume: &Volume, ask: &Ask, directory: Gfid) -> Result<(), S
 /// EBUSY if a queued change would alter or remove what another mount has written since.
 pub fn check_unchanged(state: &mut State, ask: &Ask, file: ObjectRef) -> Result<(), Stop> {
     let Some(ctime_max) = ask.queued.and_then(|queued| queued.ctime_max) else { return Ok(()) };
+    // An earlier attempt has passed this check, and may have changed the file before its server died.
+    let attempt = state.clients.lost_attempt(ask.asker);
+    let ctime_max = attempt.map_or(ctime_max, |time| ctime_max.max(time.after(ATTEMPT_SLACK)));
     let attr = state.attr_at_home(file)?;
     let slack = if attr.size == 0 { EMPTY_FILE_SLACK } else { Duration::ZERO };
     // Other objects have no contents to change, and the ctime of a symbolic link differs between the replicas.
