@@ -25,6 +25,7 @@ mod mount_restarts;
 mod outage_costs;
 mod parking;
 mod parts;
+mod patched_heals;
 mod quotas;
 mod races;
 mod recovery_scan;

@@ -6,7 +6,7 @@
 //! | `doubts`, `candidates` | judge the pieces that a crash may have changed |
 //! | `exchange` | passes such pieces, and damaged ones, between replicas |
 //! | `bad_blocks` | lets a change pass a block that the disk cannot read |
-//! | `patches` | the changes of damaged pieces, which a heal applies to a good copy |
+//! | `patches`, `proofs` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
 //! | `frozen`, `samples` | verify and repair the files of a sealed image |
 //! | `unsaved` | completes the ledger in the snapshot of a subvolume |
@@ -34,6 +34,7 @@ mod marks;
 pub(super) mod objects;
 mod patches;
 mod pieces;
+mod proofs;
 pub mod received;
 mod recent;
 mod rows;
@@ -62,6 +63,7 @@ use marks::{Marks, WrongSizes};
 pub use patches::{Patch, ResentWrite};
 use pieces::ALL;
 pub use pieces::{PIECE_BYTES, Sum, bytes_of, pieces_of, sum_of};
+use proofs::ProvenCopies;
 use rustix::fs::{AtFlags, OFlags};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -141,6 +143,7 @@ struct Slot {
     may_doubt: bool,
     /// `None` without replicas.
     epochs: Option<Epochs>,
+    proven: ProvenCopies,
     problem: Option<String>,
 }
 
@@ -249,6 +252,7 @@ impl Checksums {
             may_extend: false,
             may_doubt: false,
             epochs: None,
+            proven: ProvenCopies::default(),
             problem: None,
         });
         let (upkeep, intents, is_last_copy) = Default::default();

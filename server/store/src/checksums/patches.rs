@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Each takes up to 8 KiB of the header. Further pieces are repaired only from replicas that are in sync.
-const PATCHES_MAX: usize = 32;
+pub const PATCHES_MAX: usize = 32;
 
 /// What is needed to undo the changes of one piece.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]

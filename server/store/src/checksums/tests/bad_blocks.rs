@@ -1,11 +1,14 @@
 //! Changes and heals that meet an unreadable block.
 
 use super::{Brick, FILE, SET};
+use crate::WritableStore as _;
 use crate::checksums::DAMAGED;
 use crate::checksums::bad_blocks::BadBlock;
+use crate::heal::HealStore as _;
 use crate::sim::disk::content::Corruption::BadSector;
 use brickfs_common::errno::Errno;
 use brickfs_records::effect::Step;
+use brickfs_replication::key::Key;
 
 type Change = fn(&mut Brick) -> Result<(), Errno>;
 
@@ -89,4 +92,15 @@ fn a_block_that_is_readable_at_the_second_attempt_stays() {
     let (checksums, reported) = (brick.checksums().clone(), BadBlock { piece: 1, is_needed: true });
     checksums.free_bad_block(&mut checksums.lock(), &FILE, &brick.raw(), reported).unwrap();
     assert_eq!((checksums.damaged(), brick.read(FILE, 4096, 1)), (Vec::new(), Ok(vec![1])));
+}
+
+#[test]
+fn a_returning_replica_restores_a_changed_bad_block_that_it_gets_in_parts() {
+    let [mut bad, mut right, mut returning] = [0, 1, 2].map(brick);
+    bad.write(FILE, 5_000, b"within").and(right.write(FILE, 5_000, b"within")).unwrap();
+    for (start, end) in [(5_000, 5_006), (5_006, 6_000), (4_096, 5_000)] {
+        let (key, content) = bad.store.read_key(&Key::Data { gfid: FILE, start, end }, usize::MAX).unwrap();
+        returning.store.take_over(&key, &content).unwrap();
+        assert!(returning.read(FILE, 0, 6_000) == right.read(FILE, 0, 6_000), "after {start}..{end}");
+    }
 }

@@ -157,7 +157,8 @@ pub(super) fn salvage(
         let end = end.max(details.end);
         left.least_size = left.least_size.max(end.min(sent.end));
         let is_current = is_current(checksums, &damage, &own.data);
-        match decide(damage, theirs, &own, is_current) {
+        let patched = damage.patch.as_ref().and_then(|patch| checksums.prove(gfid, offset, &padded(&own.data), patch));
+        match decide(damage, theirs, &own, is_current, patched) {
             Received::Provisional(bytes) if !details.is_in_doubt => {
                 let end = end.max(offset + own.data.len() as u64).min(sent.end);
                 replace(state, part(&Extent { offset, bytes }, sent.start..end));
@@ -198,8 +199,14 @@ fn padded(data: &[u8]) -> Vec<u8> {
     [data, &[0; PIECE_BYTES as usize][data.len()..]].concat()
 }
 
-/// `Received::Provisional` has the right bytes.
-fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Inspected, is_current: bool) -> Received {
+/// `Received::Provisional` has the right bytes. `patched` is the content that the patch proves.
+fn decide(
+    Damage { sum, patch, details, .. }: Damage,
+    theirs: Vec<u8>,
+    own: &Inspected,
+    is_current: bool,
+    patched: Option<Vec<u8>>,
+) -> Received {
     let (ours, is_in_doubt) = (padded(&own.data), details.is_in_doubt);
     #[cfg(any(test, feature = "simulated"))]
     if crate::sim::mistakes::Mistake::HealOverwritesGoodCopy.is_planted() {
@@ -211,7 +218,7 @@ fn decide(Damage { sum, patch, details, .. }: Damage, theirs: Vec<u8>, own: &Ins
     let (agrees, changes) = (details.is_unconfirmed && ours == theirs, patch.as_ref().filter(|it| it.has_changes()));
     let proven = match sum.filter(|_| changes.is_none() || !is_in_doubt) {
         Some(sum) => [&ours, &theirs].into_iter().find(|bytes| sum_of(bytes) == sum).cloned(),
-        None => patch.as_ref().and_then(|patch| patch.apply(&ours)),
+        None => patched,
     };
     let trusted = || changes.map_or_else(|| Some(ours.clone()), |patch| patch.apply_unchecked(&ours));
     // A patch cannot undo a write into a bad block, so it cannot prove a copy that has this write. If that copy has no
