@@ -369,6 +369,7 @@ fn hash(checksums: &Checksums, gfid: &Gfid, from: u64, worked: &mut Worked) -> R
         let hole = unknown.start..objects::next_data(&file, unknown.start).unwrap_or(u64::MAX).min(unmarked_end);
         let plain = hole.start..ledger.next_doubted(gfid, hole.clone())?.unwrap_or(hole.end);
         if !plain.is_empty() {
+            ledger.prepare_sums(gfid, &plain)?;
             ledger.candidates.forget(gfid, plain.clone());
             ledger.rows.update(gfid, |row| ledger.sums.clear(gfid, row, plain.clone()))?;
             return Ok(Some(plain.end));

@@ -145,6 +145,7 @@ fn unknown_run(
 fn store_run(ledger: &mut Ledger, (gfid, file): (&Gfid, &File), pieces: Range<u64>, run: Run) -> Result<(), Errno> {
     ledger.size_for_reader(gfid, file)?;
     ledger.sums.make_room()?;
+    ledger.prepare_sums(gfid, &pieces)?;
     // A write to the source between the copy of the data and that of its checksums may have led to a mark.
     ledger.header.state.marks.remove(gfid, pieces.clone());
     ledger.header.state.patches.remove_all(gfid, &pieces);

@@ -93,7 +93,7 @@ impl Ledger {
     pub fn candidates_of(&mut self, gfid: &Gfid, piece: u64) -> Result<Vec<Sum>, Errno> {
         let Some(row) = self.rows.get(gfid)?.filter(|row| row.unknown.contains(piece)) else { return Ok(Vec::new()) };
         let mut all = match row.doubted.contains(piece) {
-            true => self.sums.stored(gfid, row, &only(piece)),
+            true => self.sums.stored(gfid, row, &only(piece))?,
             // The file has grown since the checkpoint, perhaps without its data.
             false if self.candidates.first_written(gfid, only(piece)).is_some() => vec![ZEROS],
             false => return Ok(Vec::new()),
@@ -233,6 +233,7 @@ impl Ledger {
     pub fn replace_sum(&mut self, gfid: &Gfid, piece: u64, sums: &[Sum], is_in_doubt: bool) -> Result<(), Errno> {
         self.announce(gfid, only(piece))?;
         self.sums.make_room()?;
+        self.prepare_sums(gfid, &only(piece))?;
         self.log(&(gfid.0, sums.iter().map(|sum| Item::single(piece, *sum)).collect()))?;
         sums.last().map_or(Ok(()), |sum| self.store_sum(gfid, piece, *sum, is_in_doubt))
     }
@@ -309,13 +310,17 @@ impl Checksums {
     }
 
     /// The first of some pieces that is in doubt and must not be a hole.
-    pub(super) fn first_doubted_hole(&self, gfid: &Gfid, Range { start: mut at, end }: Range<u64>) -> Option<u64> {
-        loop {
-            at = self.run(|ledger| ledger.next_doubted(gfid, at..end)).ok()???;
-            if !self.run(|ledger| ledger.judge(gfid, at, UNKNOWN, ZEROS)).ok()??.is_served() {
-                return Some(at);
+    pub(super) fn first_doubted_hole(
+        &self,
+        gfid: &Gfid,
+        Range { start: mut at, end }: Range<u64>,
+    ) -> Result<Option<u64>, Errno> {
+        while let Some(piece) = self.run(|ledger| ledger.next_doubted(gfid, at..end))?.flatten() {
+            if self.run(|ledger| ledger.judge(gfid, piece, UNKNOWN, ZEROS))?.is_some_and(|it| !it.is_served()) {
+                return Ok(Some(piece));
             }
-            at += 1;
+            at = piece + 1;
         }
+        Ok(None)
     }
 }

@@ -302,6 +302,7 @@ fn prepare(ledger: &mut Ledger, gfid: &Gfid, file: &File, edit: Edit<'_>) -> Res
         return Ok(Readiness::ChangesNothing);
     }
     let (pieces, mut edges) = (pieces_of(&changed), Vec::new());
+    ledger.prepare_sums(gfid, &pieces)?;
     let (first_written, mut written) = match edit {
         Edit::Write(offset, data) => (offset / PIECE_BYTES, written_sums(offset, data)),
         Edit::Allocate(..) | Edit::Resize(_) => (ALL.end, Vec::new()),

@@ -51,13 +51,17 @@ impl Checksums {
     pub fn inspect(&self, gfid: &Gfid, offset: u64) -> Result<Inspected, Errno> {
         let file = objects::open(&self.0.dot, gfid, OFlags::empty())?.ok_or(Errno::ESTALE)?;
         let inspected = self.run(|ledger| inspect(ledger, gfid, &file, offset / PIECE_BYTES))?;
-        Ok(inspected.unwrap_or_else(|| Inspected {
-            data: file.read(offset, PIECE).unwrap_or_default(),
-            verdict: Verdict::Unknown,
-            is_in_doubt: false,
-            is_copy: false,
-            sum: None,
-            unchanged_since: None,
+        Ok(inspected.unwrap_or_else(|| {
+            let data = file.read(offset, PIECE);
+            let is_damaged = data.is_err() || !self.kept_marks(gfid, &(offset..offset + 1)).is_empty();
+            Inspected {
+                data: data.unwrap_or_default(),
+                verdict: if is_damaged { Verdict::Damaged } else { Verdict::Unknown },
+                is_in_doubt: false,
+                is_copy: false,
+                sum: None,
+                unchanged_since: None,
+            }
         }))
     }
 

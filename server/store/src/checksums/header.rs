@@ -4,7 +4,7 @@
 //! other is touched. The *stamp*, an extended attribute of `.brickfs`, names the valid ledger and the least generation of
 //! its header. It exposes an old copy of the ledger, and removing it revokes the ledger in one step.
 
-use super::directory::Directory;
+use super::directory::{Directory, is_transient};
 use super::doubts::Doubts;
 use super::intents::{Intents, Target, Use, WideIntents};
 use super::marks::{Marks, WrongSizes};
@@ -159,18 +159,24 @@ impl Header {
     /// their replacements with the ID 0.
     pub fn frozen(dot: &Arc<File>) -> Result<Header, Errno> {
         let id = read_stamp(dot)?.map_or(0, |(id, _)| id);
-        let header = Header::read(dot).unwrap_or_else(|| Header::new(Directory { dot: dot.clone(), id }));
+        let header = Header::read(dot)?.unwrap_or_else(|| Header::new(Directory { dot: dot.clone(), id }));
         Ok(Header { is_frozen: true, ..header })
     }
 
-    /// The header of a brick's ledger, if it has a valid one. Its intents belong to period 0.
-    pub fn read(dot: &Arc<File>) -> Option<Header> {
-        let (id, least) = read_stamp(dot).ok()??;
+    /// The header of a brick's ledger, if it has a valid one. Its intents belong to period 0. An unreadable header is
+    /// lost, so only a transient error in reading it is returned.
+    pub fn read(dot: &Arc<File>) -> Result<Option<Header>, Errno> {
+        let Ok(Some((id, least))) = read_stamp(dot) else { return Ok(None) };
         let dir = Directory { dot: dot.clone(), id };
-        let read = |copy: usize| Some((State::decode(&dir, &dir.read(COPIES[copy]).ok()?)?, copy));
-        let (state, copy) = (0..2).filter_map(read).max_by_key(|(state, _)| state.generation)?;
-        let is_consistent = state.closed_with.is_some() || state.inode == fs::fstat(dot).ok()?.st_ino;
-        (state.generation >= least && is_consistent).then(|| Header {
+        let read = |copy: usize| match dir.read(COPIES[copy]) {
+            Ok(bytes) => Ok(State::decode(&dir, &bytes).map(|state| (state, copy))),
+            Err(error) if is_transient(error) => Err(error),
+            Err(_) => Ok(None),
+        };
+        let newest = [read(0)?, read(1)?].into_iter().flatten().max_by_key(|(state, _)| state.generation);
+        let Some((state, copy)) = newest else { return Ok(None) };
+        let is_consistent = state.closed_with.is_some() || state.inode == fs::fstat(dot).map_err(errno)?.st_ino;
+        Ok((state.generation >= least && is_consistent).then(|| Header {
             dir,
             written: state.clone(),
             state,
@@ -178,7 +184,7 @@ impl Header {
             synced: 0,
             awaited: 0,
             is_frozen: false,
-        })
+        }))
     }
 
     pub fn dir(&self) -> &Directory {

@@ -373,18 +373,22 @@ impl Ledger {
         let old = self.rows.get(gfid)?.map(|row| row.size);
         let (kept, end) = (old.unwrap_or(0).min(size), size.div_ceil(PIECE_BYTES));
         let (last, doubts) = (kept / PIECE_BYTES, &self.header.state.doubts);
-        let logged_size = self.candidates.take_size(gfid).filter(|_| !doubts.has_stale_candidates);
+        let has_stale_candidates = doubts.has_stale_candidates;
         let keeps_last = doubts.is_on && !kept.is_multiple_of(PIECE_BYTES);
+        // An error must come before the logged size is used up.
+        self.prepare_sums(gfid, &only(last))?;
+        let logged_size = self.candidates.take_size(gfid).filter(|_| !has_stale_candidates);
         if old.is_none() {
             self.announce_new(gfid)?;
         } else if old == Some(kept) && !kept.is_multiple_of(PIECE_BYTES) && self.candidates_of(gfid, last)?.is_empty() {
             self.check_piece(gfid, last, hash_piece(file, last, kept))?;
         }
+        let has_sum = |row: &Row| keeps_last && (row.doubted.contains(last) || !row.unknown.contains(last));
+        let row = self.rows.get(gfid)?.filter(|row| has_sum(row));
+        let candidate = row.map(|row| self.sums.stored(gfid, row, &only(last))).transpose()?;
         self.header.state.marks.remove(gfid, size.max(actual).div_ceil(PIECE_BYTES)..ALL.end);
         self.note_unexplained_cut(gfid, size..old.unwrap_or(0))?;
         self.rows.update(gfid, |row| {
-            let has_sum = keeps_last && (row.doubted.contains(last) || !row.unknown.contains(last));
-            let candidate = has_sum.then(|| self.sums.stored(gfid, row, &only(last)));
             row.size = size;
             row.trust(end..ALL.end);
             row.forget(last..end);
@@ -406,7 +410,7 @@ impl Ledger {
             return Ok(pieces.clone().map(|_| POISON).collect());
         }
         let Some(row) = self.rows.get(gfid)? else { return Ok(pieces.clone().map(|_| UNKNOWN).collect()) };
-        let (mut sums, mut lost) = (self.sums.get(gfid, row, pieces), Ranges::default());
+        let (mut sums, mut lost) = (self.sums.get(gfid, row, pieces)?, Ranges::default());
         for (piece, sum) in (pieces.start..pieces_of(&(0..row.size)).end).zip(&sums) {
             if *sum == UNKNOWN && !row.unknown.contains(piece) {
                 lost.insert(only(piece));
@@ -418,6 +422,11 @@ impl Ledger {
         }
         lost.all().iter().try_for_each(|pieces| self.rows.update(gfid, |row| row.forget(pieces.clone())))?;
         Ok(sums)
+    }
+
+    /// See `Sums::prepare_change`.
+    pub fn prepare_sums(&mut self, gfid: &Gfid, pieces: &Range<u64>) -> Result<(), Errno> {
+        self.rows.get(gfid)?.map_or(Ok(()), |row| self.sums.prepare_change(gfid, row, pieces))
     }
 
     /// Verifies one piece whose checksum is about to be dropped. Damage is marked durably.

@@ -210,16 +210,27 @@ impl Owner {
         Owner(Checksums::new(brick, dot))
     }
 
-    /// Opens the brick's ledger, if it has one.
-    pub fn load(&self, lost_power: bool) {
-        let Slot { brick, dot, mode, .. } = &mut *self.lock();
-        match Header::read(dot).and_then(|header| Ledger::open(header, lost_power).ok()) {
-            Some(ledger) => *mode = Mode::On(Box::new(ledger)),
-            None if header::has_stamp(dot) || fs::statat(dot, directory::LEDGER, AtFlags::empty()).is_ok() => {
-                tracing::warn!(brick = %brick.display(), "discarding an incomplete, damaged or outdated checksum ledger");
+    /// Opens the brick's ledger, if it has one. A transient error is returned, because a new ledger would accept all damage.
+    pub fn load(&self, lost_power: bool) -> Result<(), Errno> {
+        let slot = &mut *self.lock();
+        let Some(header) = Header::read(&slot.dot)? else {
+            if header::has_stamp(&slot.dot) || fs::statat(&slot.dot, directory::LEDGER, AtFlags::empty()).is_ok() {
+                tracing::warn!(brick = %slot.brick.display(), "discarding an incomplete, damaged or outdated checksum ledger");
+            } else {
+                slot.mode = Mode::Off;
             }
-            None => *mode = Mode::Off,
+            return Ok(());
+        };
+        let known_damage = (header.state.marks.clone(), header.state.wrong_sizes.clone());
+        match Ledger::open(header, lost_power) {
+            Ok(ledger) => slot.mode = Mode::On(Box::new(ledger)),
+            Err(error) if directory::is_transient(error) => return Err(error),
+            Err(error) => {
+                tracing::warn!(brick = %slot.brick.display(), "discarding a checksum ledger that does not open: {error}");
+                (slot.kept, slot.kept_sizes) = known_damage;
+            }
         }
+        Ok(())
     }
 }
 

@@ -4,7 +4,7 @@
 //! A page is overwritten in place at any time. After a crash it may be newer than the row, but only for pieces that an
 //! intent covers or that lie beyond the row's size.
 
-use super::directory::{Directory, SEAL_BYTES};
+use super::directory::{Directory, SEAL_BYTES, is_transient};
 use super::pieces::{ALL, PIECE_BYTES, Sum, UNKNOWN, ZEROS, only};
 use super::table::Row;
 use brickfs_common::errno::Errno;
@@ -49,14 +49,20 @@ fn tail_in(row: &Row, pieces: &Range<u64>) -> Option<usize> {
     (pieces.contains(&tail) && !row.size.is_multiple_of(PIECE_BYTES)).then(|| (tail - pieces.start) as usize)
 }
 
-/// Reads a page from the disk. A lost one has unknown checksums.
-pub fn read_page(dir: &Directory, (gfid, page): PageId) -> Vec<Sum> {
-    let read = || {
-        let (name, mut bytes) = (file_name(&gfid), [0; PAGE_BYTES]);
-        dir.open(&name, OFlags::RDONLY).ok()?.read_exact_at(&mut bytes, page * PAGE_BYTES as u64).ok()?;
-        Some(dir.unseal(&format!("{name}/{page}"), &bytes)?.as_chunks::<4>().0.to_vec())
+/// Reads a page from the disk. A lost or unreadable one has unknown checksums, so only a transient error is returned.
+pub fn read_page(dir: &Directory, (gfid, page): PageId) -> Result<Vec<Sum>, Errno> {
+    let (name, mut bytes) = (file_name(&gfid), [0; PAGE_BYTES]);
+    let file = dir.open(&name, OFlags::RDONLY);
+    let body = match file.and_then(|file| Ok(file.read_exact_at(&mut bytes, page * PAGE_BYTES as u64)?)) {
+        Ok(()) => dir.unseal(&format!("{name}/{page}"), &bytes),
+        Err(error) if is_transient(error) => return Err(error),
+        Err(_) => None,
     };
-    read().unwrap_or_else(|| vec![UNKNOWN; PAGE_PIECES as usize])
+    Ok(body.map_or_else(lost_page, |body| body.as_chunks::<4>().0.to_vec()))
+}
+
+fn lost_page() -> Vec<Sum> {
+    vec![UNKNOWN; PAGE_PIECES as usize]
 }
 
 /// The first piece from `from` on that may be something other than zeros.
@@ -80,11 +86,18 @@ impl Sums {
         Sums { dir, clean: LruCache::sparse(PAGES_MAX), dirty: BTreeMap::new() }
     }
 
-    fn page(&mut self, id: PageId) -> &[Sum] {
+    fn page(&mut self, id: PageId) -> Result<&Vec<Sum>, Errno> {
         match self.dirty.get(&id) {
-            Some(page) => page,
-            None => self.clean.get_or_insert(id, || read_page(&self.dir, id)),
+            Some(page) => Ok(page),
+            None => self.clean.try_get_or_insert(id, || read_page(&self.dir, id)),
         }
+    }
+
+    /// Caches the pages of which `set` or `clear` would change only a part. Those two cannot fail, and would lose the rest.
+    pub fn prepare_change(&mut self, gfid: &Gfid, row: &Row, pieces: &Range<u64>) -> Result<(), Errno> {
+        let pages = pages_of(pieces);
+        let mut ends = pages.clone().take(1).chain(pages.clone().next_back()).filter(|page| row.pages.contains(*page));
+        ends.try_for_each(|page| self.page((*gfid, page)).map(drop))
     }
 
     fn page_to_change(&mut self, row: &mut Row, id: PageId) -> &mut [Sum] {
@@ -92,7 +105,9 @@ impl Sums {
             row.pages.insert(only(id.1));
             self.dirty.insert(id, vec![ZEROS; PAGE_PIECES as usize]);
         }
-        self.dirty.entry(id).or_insert_with(|| self.clean.pop(&id).unwrap_or_else(|| read_page(&self.dir, id)))
+        self.dirty
+            .entry(id)
+            .or_insert_with(|| self.clean.pop(&id).or_else(|| read_page(&self.dir, id).ok()).unwrap_or_else(lost_page))
     }
 
     /// The pages that `get` would read from the disk.
@@ -102,24 +117,24 @@ impl Sums {
     }
 
     /// The checksums of some pieces. Those beyond the row's size mean nothing.
-    pub fn get(&mut self, gfid: &Gfid, row: &Row, pieces: &Range<u64>) -> Vec<Sum> {
-        let mut sums = self.stored(gfid, row, pieces);
+    pub fn get(&mut self, gfid: &Gfid, row: &Row, pieces: &Range<u64>) -> Result<Vec<Sum>, Errno> {
+        let mut sums = self.stored(gfid, row, pieces)?;
         row.unknown.within(pieces.clone()).flatten().for_each(|piece| sums[(piece - pieces.start) as usize] = UNKNOWN);
-        sums
+        Ok(sums)
     }
 
     /// The same, including those that the row does not trust.
-    pub fn stored(&mut self, gfid: &Gfid, row: &Row, pieces: &Range<u64>) -> Vec<Sum> {
+    pub fn stored(&mut self, gfid: &Gfid, row: &Row, pieces: &Range<u64>) -> Result<Vec<Sum>, Errno> {
         let mut sums = vec![ZEROS; (pieces.end - pieces.start) as usize];
         sums.iter_mut().zip(row.head.iter().skip(pieces.start as usize)).for_each(|(sum, stored)| *sum = *stored);
         for page in row.pages.within(pages_of(pieces)).flatten() {
             let [in_page, in_range] = overlap(page, pieces);
-            sums[in_range].copy_from_slice(&self.page((*gfid, page))[in_page]);
+            sums[in_range].copy_from_slice(&self.page((*gfid, page))?[in_page]);
         }
         if let Some(index) = tail_in(row, pieces) {
             sums[index] = row.tail;
         }
-        sums
+        Ok(sums)
     }
 
     /// Stores the checksums of the pieces from `first` on. The row has its new size already.

@@ -9,7 +9,7 @@ use super::marks::Marks;
 use super::objects::{self, Read};
 use super::patches;
 use super::pieces::{ALL, PIECE_BYTES, Ranges, Sum, UNKNOWN, ZEROS, bytes_of, length_in, only, pieces_of, sums_of};
-use super::{Checksums, DAMAGED, sums};
+use super::{Checksums, DAMAGED, Slot, sums};
 use crate::files::DataFile as _;
 use crate::fs::{self, File};
 use brickfs_common::errno::Errno;
@@ -42,6 +42,9 @@ pub struct Source {
     pub is_covered: bool,
 }
 
+/// Checksums, and the pieces that they belong to.
+type StoredSums = (Vec<Sum>, Range<u64>);
+
 /// A file that is being verified.
 #[derive(Clone, Copy)]
 struct Subject<'a> {
@@ -58,7 +61,8 @@ impl Checksums {
         (offset, size): (u64, usize),
         read: impl FnOnce(u64, usize) -> Result<Option<Bytes>, Errno>,
     ) -> Result<Option<Bytes>, Errno> {
-        if !self.kept_marks(gfid, &(offset..offset.saturating_add(size as u64))).is_empty() {
+        let has_kept_marks = || !self.kept_marks(gfid, &(offset..offset.saturating_add(size as u64))).is_empty();
+        if has_kept_marks() {
             return Err(DAMAGED);
         }
         if size == 0 || offset >= OFFSET_MAX || !self.is_on() {
@@ -69,7 +73,11 @@ impl Checksums {
         let Some(data) = read(bytes.start, (bytes.end - bytes.start) as usize)? else { return Ok(None) };
         let (data, damaged) = self.check(Subject { gfid, file, read: objects::read }, &pieces, data)?;
         let start = ((offset - bytes.start) as usize).min(data.len());
-        if damaged.is_empty() { Ok(Some(data.slice(start..data.len().min(start + size)))) } else { Err(DAMAGED) }
+        // The ledger may have failed during the check.
+        if !damaged.is_empty() || has_kept_marks() {
+            return Err(DAMAGED);
+        }
+        Ok(Some(data.slice(start..data.len().min(start + size))))
     }
 
     /// Returns the data that was judged, which may be newer than the given, and its damaged pieces.
@@ -78,18 +86,20 @@ impl Checksums {
         self.prefetch(gfid, pieces)?;
         let mut slot = self.lock();
         let is_suspect = slot.run(|ledger| {
-            let differs = !compare(ledger, subject, pieces, data.len(), &found)?.is_empty();
-            let is_suspect = differs || !ledger.marked(gfid, pieces.clone()).is_empty();
-            Ok(is_suspect && objects::is_current(&ledger.dir.dot, gfid, file) != Some(false))
+            let Some(differing) = compare(ledger, subject, pieces, data.len(), &found)? else { return Ok(None) };
+            let is_suspect = !differing.is_empty() || !ledger.marked(gfid, pieces.clone()).is_empty();
+            Ok(Some(is_suspect && objects::is_current(&ledger.dir.dot, gfid, file) != Some(false)))
         })?;
-        if is_suspect != Some(true) {
-            return Ok((data, Ranges::default()));
+        match is_suspect.flatten() {
+            Some(true) => {}
+            Some(false) => return Ok((data, Ranges::default())),
+            None => return check_reachable(&mut slot, subject).map(|()| (data, Ranges::default())),
         }
         let data = read(file, pieces)?;
         let mut damaged = Ranges::default();
         slot.run(|ledger| {
             let (found, mut wrong) = (sums_of(&data), Ranges::default());
-            damaged = compare(ledger, subject, pieces, data.len(), &found)?;
+            damaged = compare(ledger, subject, pieces, data.len(), &found)?.unwrap_or_default();
             ledger.make_room_for_unconfirmed(gfid, damaged.all().len());
             let misfit = misfit(pieces, data.len(), ledger.size_for_reader(gfid, file)?.unwrap_or(0));
             for piece in damaged.clone().within(ALL).flatten() {
@@ -152,7 +162,7 @@ impl Checksums {
     ) -> Result<(Scrubbed, Ranges), Errno> {
         let (Subject { gfid, file, .. }, mut done, mut bad) = (subject, Scrubbed::default(), Ranges::default());
         let Some((size, actual)) = self.run(|ledger| check_size(ledger, gfid, file))?.flatten() else {
-            return Ok((done, bad));
+            return check_reachable(&mut self.lock(), subject).map(|()| (done, bad));
         };
         let misfit = pieces_of(&(size.min(actual)..size.max(actual)));
         bad.insert(misfit.start.max(pieces.start)..misfit.end.min(pieces.end));
@@ -166,7 +176,7 @@ impl Checksums {
             if at < data {
                 let marked = self.with(|ledger| ledger.marked(gfid, at..data).all().first().map(|it| it.start));
                 let marked = marked.flatten().unwrap_or(data);
-                at = self.first_expected_data(gfid, at..marked).unwrap_or(marked);
+                at = self.first_expected_data(gfid, at..marked)?.unwrap_or(marked);
             }
             // Reserved space looks like data once it is in the page cache, and moves and heals would then send it.
             let limit = match at < data {
@@ -224,8 +234,10 @@ impl Checksums {
         max_bytes: u64,
     ) -> Result<(Vec<Range<u64>>, u64), Errno> {
         let Some(file) = self.open(gfid)? else { return Ok((self.kept_marks(gfid, &range), range.end)) };
-        let (done, bad) =
+        let (done, mut bad) =
             self.scan(Subject { gfid, file: &file, read: objects::read }, false, pieces_of(&range), max_bytes)?;
+        // The ledger may have failed during the scan.
+        self.lock().kept.within(gfid, pieces_of(&range)).into_iter().for_each(|marked| bad.insert(marked));
         Ok((bad.all().iter().map(bytes_of).collect(), done.next.unwrap_or(range.end)))
     }
 
@@ -261,7 +273,7 @@ impl Checksums {
     fn digest_sums(&self, gfid: &Gfid, range: Range<u64>, mut digest: Xxh3) -> Option<u128> {
         let Range { start: mut at, end } = pieces_of(&range);
         while at < end {
-            let (sums, step) = self.next_sums(gfid, at..end)?;
+            let (sums, step) = self.next_sums(gfid, at..end).ok()??;
             at = step.end;
             for (piece, sum) in step.zip(sums).filter(|(_, sum)| *sum != ZEROS) {
                 digest.update(&piece.to_le_bytes());
@@ -272,37 +284,37 @@ impl Checksums {
     }
 
     /// The first stored checksums in a range that may not be those of zeros, and their pieces.
-    fn next_sums(&self, gfid: &Gfid, Range { start, end }: Range<u64>) -> Option<(Vec<Sum>, Range<u64>)> {
-        self.prefetch(gfid, &(start..end.min(start + STEP_PIECES))).ok()?;
-        let step = self.run(|ledger| {
+    fn next_sums(&self, gfid: &Gfid, Range { start, end }: Range<u64>) -> Result<Option<StoredSums>, Errno> {
+        self.prefetch(gfid, &(start..end.min(start + STEP_PIECES)))?;
+        self.run(|ledger| {
             let start = ledger.rows.get(gfid)?.and_then(|row| sums::next_data(row, start)).unwrap_or(end).min(end);
             let step = start..end.min(start + STEP_PIECES);
             Ok((ledger.expected(gfid, &step)?, step))
-        });
-        step.ok()?
+        })
     }
 
     /// Marks the first piece in a hole that should have data. `size` is the file's expected size.
-    pub(crate) fn check_hole(&self, gfid: &Gfid, hole: Range<u64>, size: u64) {
+    pub(crate) fn check_hole(&self, gfid: &Gfid, hole: Range<u64>, size: u64) -> Result<(), Errno> {
         let end = if hole.end < size { hole.end / PIECE_BYTES } else { size.div_ceil(PIECE_BYTES) };
-        if let Some(piece) = self.first_expected_data(gfid, hole.start.div_ceil(PIECE_BYTES)..end) {
-            self.verify(gfid, bytes_of(&only(piece))).ok();
+        if let Some(piece) = self.first_expected_data(gfid, hole.start.div_ceil(PIECE_BYTES)..end)? {
+            self.verify(gfid, bytes_of(&only(piece)))?;
         }
+        Ok(())
     }
 
     /// The first of some pieces that has a checksum other than that of zeros.
-    fn first_expected_data(&self, gfid: &Gfid, Range { start: mut at, end }: Range<u64>) -> Option<u64> {
-        let doubted = self.first_doubted_hole(gfid, at..end);
+    fn first_expected_data(&self, gfid: &Gfid, Range { start: mut at, end }: Range<u64>) -> Result<Option<u64>, Errno> {
+        let doubted = self.first_doubted_hole(gfid, at..end)?;
         let end = doubted.unwrap_or(end);
         while at < end
-            && let Some((sums, step)) = self.next_sums(gfid, at..end)
+            && let Some((sums, step)) = self.next_sums(gfid, at..end)?
         {
             at = step.end;
             if let Some((piece, _)) = step.zip(sums).find(|(_, sum)| ![ZEROS, UNKNOWN].contains(sum)) {
-                return Some(piece);
+                return Ok(Some(piece));
             }
         }
-        doubted
+        Ok(doubted)
     }
 
     /// Whether the disk reads anything at all. Otherwise its errors say nothing about single blocks.
@@ -336,15 +348,16 @@ fn misfit(pieces: &Range<u64>, length: usize, size: u64) -> Range<u64> {
 }
 
 /// The damaged and the unconfirmed among some pieces, of which a read gave `length` bytes with the checksums `found`.
+/// `None` if the file cannot be verified.
 fn compare(
     ledger: &mut Ledger,
     Subject { gfid, file, .. }: Subject<'_>,
     pieces: &Range<u64>,
     length: usize,
     found: &[Sum],
-) -> Result<Ranges, Errno> {
+) -> Result<Option<Ranges>, Errno> {
     let mut damaged = Ranges::default();
-    let Some(size) = ledger.size_for_reader(gfid, file)? else { return Ok(damaged) };
+    let Some(size) = ledger.size_for_reader(gfid, file)? else { return Ok(None) };
     damaged.insert(misfit(pieces, length, size));
     let expected =
         ledger.expected(gfid, &(pieces.start..pieces.start + length_in(pieces, size).div_ceil(PIECE_BYTES)))?;
@@ -355,7 +368,18 @@ fn compare(
             }
         }
     }
-    Ok(damaged)
+    Ok(Some(damaged))
+}
+
+/// Returns the error that has kept the ledger from verifying a file that it knows. The ledger's methods cannot, because
+/// their errors count against the ledger.
+fn check_reachable(slot: &mut Slot, Subject { gfid, file, .. }: Subject<'_>) -> Result<(), Errno> {
+    let is_known = |ledger: &mut Ledger| Ok(ledger.rows.get(gfid)?.is_some() || !ledger.marked(gfid, ALL).is_empty());
+    if slot.run(is_known)? == Some(true) {
+        file.size()?;
+        objects::stat(&slot.dot, gfid)?;
+    }
+    Ok(())
 }
 
 /// Returns a file's expected and actual sizes, and marks the pieces between them.

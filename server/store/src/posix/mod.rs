@@ -323,7 +323,7 @@ impl PosixStore {
     fn recover(&mut self, missing: &[&str], is_sealed: bool) -> Result<(), Errno> {
         match is_sealed {
             true => self.checksums.load_frozen()?,
-            false => self.checksums.load(self.mount.lost_power()),
+            false => self.checksums.load(self.mount.lost_power())?,
         }
         if !is_sealed && !self.upgrade_9.is_pending() {
             self.checksums.allow_doubts();

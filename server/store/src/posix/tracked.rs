@@ -48,10 +48,8 @@ pub(super) fn allocate(store: &mut PosixStore, gfid: &Gfid, mode: i32, offset: u
 /// Hides that a file has lost data on the brick. `tar` reads nothing of a file without blocks, and would store zeros.
 pub(super) fn correct_stat(checksums: &Checksums, gfid: &Gfid, stat: &mut fs::Stat) {
     let size = checksums.size_of(gfid, stat.st_size as u64);
-    let is_emptied = || {
-        checksums.check_hole(gfid, 0..size, size);
-        checksums.is_damaged(gfid, 0..size)
-    };
+    // A hole that cannot be checked has to be read too.
+    let is_emptied = || checksums.check_hole(gfid, 0..size, size).is_err() || checksums.is_damaged(gfid, 0..size);
     if size != stat.st_size as u64 || (stat.st_blocks == 0 && is_emptied()) {
         (stat.st_size, stat.st_blocks) = (size as i64, size.div_ceil(512) as i64);
     }
@@ -115,7 +113,7 @@ impl TrackedFile {
         let (SeekFrom::Data(offset) | SeekFrom::Hole(offset)) = to else { return found };
         let wants_data = matches!(to, SeekFrom::Data(_));
         if wants_data {
-            self.checksums.check_hole(&self.gfid, offset..found.unwrap_or(size), size);
+            self.checksums.check_hole(&self.gfid, offset..found.unwrap_or(size), size)?;
         }
         if size == self.file.size()? && !self.checksums.is_damaged(&self.gfid, offset..size) {
             return found;

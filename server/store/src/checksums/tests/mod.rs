@@ -6,6 +6,7 @@ mod costs;
 mod crashes;
 mod damage;
 mod doubts;
+mod errors;
 mod forms;
 
 use super::sums::{HEAD_PIECES, PAGE_PIECES};

@@ -213,6 +213,12 @@ impl Disks {
         self.inodes[number].open_error = error.map(|error| rustix::io::Errno::from_raw_os_error(error.0));
     }
 
+    /// The same for the inode at a path of the brick.
+    pub fn fail_opens_at(&mut self, set: SetId, path: &str, error: Option<Errno>) {
+        let number = self.find(self.bricks[&set].root, path.as_bytes()).expect("the path exists");
+        self.inodes[number].open_error = error.map(|error| rustix::io::Errno::from_raw_os_error(error.0));
+    }
+
     /// The same for reading its record by name.
     pub fn fail_lookups(&mut self, set: SetId, gfid: Gfid, error: Option<Errno>) {
         let number = self.fs(set).inodes[&gfid].number;
