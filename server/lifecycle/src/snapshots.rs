@@ -34,13 +34,22 @@ pub fn collect_garbage(volume: &VolumeState, node: NodeId) -> anyhow::Result<()>
         }
         // This fails only if the brick is open and displaced, and then it has an anchor already.
         let _anchor = format::anchor(brick, member.brick);
-        let mut garbage = images::numbered(brick.join(IMAGES_DIR))?;
-        garbage.extend(images::numbered(brick.join(images::HEALING_DIR))?);
-        garbage.retain(|(number, _)| snapshots.is_garbage(*number));
-        let previous = images::numbered(brick.join(swap::PREVIOUS_DIR))?;
-        for (_, path) in garbage.into_iter().chain(previous.into_iter().filter(|it| it.0 <= snapshots.dropped_up_to)) {
-            result = result.and(images::remove(&path).with_context(|| format!("cannot delete {}", path.display())));
+        for dir in [IMAGES_DIR, images::HEALING_DIR, swap::PREVIOUS_DIR] {
+            let is_garbage = |number| match dir {
+                swap::PREVIOUS_DIR => number <= snapshots.dropped_up_to,
+                _ => snapshots.is_garbage(number),
+            };
+            result = result.and(remove_numbered(&brick.join(dir), is_garbage));
         }
+    }
+    result
+}
+
+fn remove_numbered(dir: &Path, is_garbage: impl Fn(u64) -> bool) -> anyhow::Result<()> {
+    let all = images::numbered(dir.to_owned()).with_context(|| format!("cannot list {}", dir.display()))?;
+    let mut result = Ok(());
+    for (_, path) in all.into_iter().filter(|(number, _)| is_garbage(*number)) {
+        result = result.and(images::remove(&path).with_context(|| format!("cannot delete {}", path.display())));
     }
     result
 }

@@ -213,3 +213,14 @@ fn an_unfinished_image_is_deleted_when_its_last_source_is_lost() {
         });
     }
 }
+
+#[test]
+fn a_brick_whose_images_cannot_be_listed_does_not_keep_another_from_deleting_its_own() {
+    play_unchecked(Scenario { nodes: 1, ..volume(2, 1) }, |stage| {
+        let (number, disks) = (take_snapshot(stage), &stage.cluster.nodes[0].disks);
+        assert_eq!(disks.lock().images(SetId(1)), [number].into());
+        disks.lock().damage_inode(SetId(0), ".brickfs/snapshots");
+        stage.command(manager::snapshot(&stage.cluster, SnapshotAction::Delete { name: "s0".to_owned() }));
+        stage.until(|| disks.lock().images(SetId(1)).is_empty());
+    });
+}
