@@ -10,6 +10,7 @@ pub(super) mod paths;
 
 use super::inspect::Brick;
 use crate::Stop;
+use brickfs_common::errno::Errno;
 use brickfs_jobs::{Job, JobKind, Jobs};
 use brickfs_replication::heal::portion::Digests;
 use brickfs_replication::heal::position::Position;
@@ -155,8 +156,7 @@ impl Session {
             Ask::Save(run, position) => {
                 match position {
                     Some(position) => job.save(run, &position),
-                    None if job.load::<Position>(run).is_some() => job.forget_position(),
-                    None => {}
+                    None => job.delete_position::<Position>(run).map_err(|_| Errno::EIO)?,
                 }
                 Reply::Done
             }

@@ -54,13 +54,10 @@ pub fn discard(brick: &Path, number: u64) -> io::Result<()> {
     if !fs::exists(&path)? {
         return Ok(());
     }
-    let (dir, position) = (lock(brick)?, position_in(&path));
-    position.forget_position();
+    let dir = lock(brick)?;
+    position_in(&path).delete_position::<Position>(number)?;
     fs::flush_file_system(&dir)?;
-    match position.load::<Position>(number) {
-        Some(_) => Err(io::Error::other("its saved position cannot be deleted")),
-        None => images::remove(&path),
-    }
+    images::remove(&path)
 }
 
 /// Deletes the unfinished images of a brick on which none is open, except those to keep.
@@ -76,7 +73,7 @@ impl Partial {
         let (_lock, path) = (lock(brick)?, path_of(brick, number));
         let saved: Option<Position> = position_in(&path).load(number);
         if saved.is_none() {
-            position_in(&path).forget_position();
+            position_in(&path).delete_position::<Position>(number)?;
             remove_if_present(&path)?;
             // A plain directory would be part of every later snapshot of the brick's subvolume.
             if !(btrfs::is_subvolume(brick) && btrfs::try_create(&path)) {
