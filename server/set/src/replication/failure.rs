@@ -7,27 +7,36 @@ use brickfs_common::errno::Errno;
 use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_records::effect::Note;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Failed requests cause at most one test of a single brick's disk in this time, because the test writes.
 const TEST_EVERY: Duration = Duration::from_millis(500);
 
-/// The first disk error of a read. Clones share it, because reads run without the shard's lock.
+/// The first disk error of a read, and the time of the latest. Clones share it, because reads run without the shard's lock.
 #[derive(Clone, Default)]
-pub struct ReadError(pub(super) Arc<OnceLock<Errno>>);
+pub struct ReadError(Arc<Mutex<Option<(Errno, Instant)>>>);
 
 impl ReadError {
+    fn lock(&self) -> MutexGuard<'_, Option<(Errno, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// The error that was kept.
     pub fn first(&self) -> Option<Errno> {
-        self.0.get().copied()
+        self.lock().map(|(error, _)| error)
+    }
+
+    /// Forgets the error if no read has failed for so long.
+    pub fn forget_if_older(&self, age: Duration) {
+        self.lock().take_if(|(_, at)| at.elapsed() > age);
     }
 
     /// Keeps the error if it comes from the disk.
     pub fn note(&self, error: Errno) {
         if error.is_of_disk() && error != Errno::ENXIO {
-            self.0.get_or_init(|| error);
+            self.lock().get_or_insert((error, Instant::now())).1 = Instant::now();
         }
     }
 }

@@ -39,7 +39,7 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
     }
     let failures = &engine.replication.failures;
     // Another replica serves the files of one that has left its set.
-    let read_error = failures.read.0.get().filter(|_| !(engine.has_failed() && engine.has_successor()));
+    let read_error = failures.read.first().filter(|_| !(engine.has_failed() && engine.has_successor()));
     status.faults.extend(read_error.map(|error| Fault::new(Cause::ReadErrors, format!("a read failed ({error})"))));
     status.faults.extend(super::unreadable::faults(engine));
     let log_error = failures.log.map(|error| format!("its effect log failed ({error})"));
