@@ -109,14 +109,12 @@ pub(crate) fn take_out(state: &mut State, set: SetId, reason: &str, ways: &Ways)
     Some(std::mem::replace(&mut state.sets[usize::from(set.0)], Slot::Failed(reason.to_owned())))
 }
 
-/// Saves what the next opening of a shard's bricks has to know. `is_reopening` is false if an operator stops the volume.
-pub fn before_stop(volume: &Volume, node: NodeId, ways: &Ways, is_reopening: bool) {
+/// Saves what the next opening of a shard's bricks has to know.
+pub fn before_stop(volume: &Volume, node: NodeId, ways: &Ways) {
+    // A failure is logged, and must not keep the bricks open.
+    ways.reports.save_all(&ways.notes, volume).ok();
     let mut state = volume.lock();
     let map = state.map.clone();
-    match is_reopening {
-        true => state.bricks().for_each(|engine| ways.reports.keep(map.id, engine)),
-        false => ways.reports.forget(map.id),
-    }
     let failed: Vec<SetId> = state.bricks().filter(|engine| engine.has_failed()).map(|engine| engine.id()).collect();
     drop(state);
     // The state directory may have been full when a brick failed.

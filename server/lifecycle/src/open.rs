@@ -259,6 +259,7 @@ pub(super) fn open_set(
     if set.members.len() > 1 {
         let (mut engine, results) = open_member(applied, map, set, member, store, effects, ways)?;
         engine.note_opened();
+        ways.reports.restore(&ways.notes, map, member, &mut engine);
         return Ok((engine, [results, lost_writes].concat()));
     }
     store.checksums().set_epochs(None);
@@ -272,7 +273,7 @@ pub(super) fn open_set(
         engine.store().note_loss(Position::default());
     }
     engine.read_loss().map_err(open_error)?;
-    ways.reports.restore(map.id, &mut engine);
+    ways.reports.restore(&ways.notes, map, member, &mut engine);
     Ok((engine, effects))
 }
 

@@ -66,7 +66,8 @@ pub fn flush(volume: &Volume) {
 }
 
 /// Opens the bricks that the map has added, and with `retries` also those that failed to open. Asks the manager to
-/// continue without the rest, and closes bricks whose disks have failed. Call it every second; it waits for disks.
+/// continue without the rest, saves the reports of damage, and closes bricks whose disks have failed. Call it every second;
+/// it waits for disks.
 ///
 /// Returns whether the volume has to be reopened on this node, for a brick without replicas.
 pub fn open_bricks(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) -> bool {
@@ -77,6 +78,8 @@ pub fn open_bricks(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) ->
         tell_map(volume);
     }
     slots::give_up_missing(volume, node, ways);
+    // A failure is logged, and the next call tries again.
+    ways.reports.save_all(&ways.notes, volume).ok();
     failed_disks::tend(volume, node, ways, retries)
 }
 

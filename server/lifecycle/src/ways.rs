@@ -46,7 +46,7 @@ pub struct Ways {
     pub machine: Arc<dyn Machine>,
     /// When failed bricks are reopened.
     pub retries: Arc<Retries>,
-    /// The damage that closed bricks have reported.
+    /// The damage that the bricks have reported.
     pub reports: Arc<Reports>,
     /// See `World::cluster_version`.
     pub cluster_version: Arc<AtomicU32>,

@@ -85,7 +85,10 @@ impl Bricks {
                 }
                 // A client may have arrived since the snapshot was found idle.
                 Step::Stop(volume) if can_reopen(state, volume) => self.host.stop_to_reopen(volume),
-                Step::Stop(volume) => self.host.stop_volume(volume),
+                Step::Stop(volume) => {
+                    self.host.reports().acknowledge(volume);
+                    self.host.stop_volume(volume);
+                }
                 Step::Update(map) => self.host.update_map(state.applied, map),
                 Step::Start(map) => {
                     followed.starts.insert(map.id, state.applied);

@@ -18,6 +18,10 @@ pub trait BrickCondition {
     fn damage(&self) -> &[String];
     /// Empties that list, after a comparison of the whole brick has healed all that it found.
     fn forget_damage(&mut self);
+    /// Puts the damage that was found before the brick was opened at the front of that list.
+    fn restore_damage(&mut self, earlier: &[String]);
+    /// How often damage was met since the brick was opened, including damage that was known.
+    fn damage_count(&self) -> u64;
     /// Counts the changes that no effect describes, such as the steps of a heal.
     fn repair_count(&self) -> u64;
     /// Reserves the emergency space again after it was released on a full disk.

@@ -32,6 +32,7 @@ mod requirements;
 #[cfg(any(test, feature = "simulated"))]
 pub mod sim;
 pub mod sled_db;
+pub mod state_file;
 mod tail;
 pub mod unreadable;
 pub mod usage;

@@ -5,11 +5,13 @@
 
 use crate::format::DOT_DIR;
 use crate::fs::{self, File};
+use crate::state_file::StateFile;
 use brickfs_common::ids::BrickId;
+use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
@@ -48,6 +50,20 @@ pub struct Due {
     /// See `Opening::lost_journal`.
     #[serde(default)]
     pub lost_journal: bool,
+    /// What the recoveries since the check became due have removed or moved.
+    #[serde(default)]
+    pub traces: Traces,
+}
+
+/// Counts the traces of lost objects that a recovery from a power loss has removed, and that the check can no longer find.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Traces {
+    /// Objects without a name that it has moved to `lost+found`.
+    pub rescued: u64,
+    /// Objects without a name or data that it has removed.
+    pub removed: u64,
+    /// Files of which only the checksums were left.
+    pub vanished: u64,
 }
 
 /// What is known about a brick when it opens.
@@ -65,7 +81,7 @@ pub struct Opening {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Record {
     /// The mount and the `.brickfs` directory with which the brick was last opened.
-    opened_as: String,
+    pub opened_as: String,
     /// See `list_lost_and_found`.
     lost_and_found: BTreeSet<u64>,
     /// The pending check.
@@ -75,12 +91,12 @@ pub struct Record {
 }
 
 /// The file with a brick's `Record`.
-pub struct NameCheck(PathBuf);
+pub struct NameCheck(StateFile);
 
 impl NameCheck {
     /// This does not use the disk.
     pub fn of(notes: &Path, brick: BrickId) -> NameCheck {
-        NameCheck(notes.join("names").join(brick.to_string()))
+        NameCheck(StateFile::new(notes, "names", brick))
     }
 
     /// Counts the calls of `note_opening`. No check becomes due while it stays the same.
@@ -88,17 +104,21 @@ impl NameCheck {
         OPENINGS.load(Ordering::Acquire)
     }
 
-    /// A missing or damaged record is empty, which makes a check due when the brick is opened.
+    /// A missing record is empty, which makes a check due when the brick is opened. A damaged one may have held signs of a
+    /// loss, so it counts as such a sign.
     pub fn read(&self) -> io::Result<Record> {
-        match fs::read(&self.0) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Record::default()),
-            read => Ok(serde_json::from_slice(&read?).unwrap_or_default()),
+        match self.0.read() {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                let evidence = Some("the node's record of its checks was damaged".to_owned());
+                Ok(Record { due: Some(Due { evidence, ..Due::default() }), ..Record::default() })
+            }
+            read => Ok(read?.unwrap_or_default()),
         }
     }
 
     /// The pending check.
-    pub fn due(&self) -> Option<Due> {
-        self.read().ok()?.due
+    pub fn due(&self) -> io::Result<Option<Due>> {
+        Ok(self.read()?.due)
     }
 
     /// Changes the record durably.
@@ -110,8 +130,15 @@ impl NameCheck {
         if record == before {
             return Ok(());
         }
-        self.0.parent().map_or(Ok(()), fs::create_dir_all)?;
-        fs::replace(&self.0, serde_json::to_vec(&record)?)
+        self.0.write(&record)
+    }
+
+    /// Records the traces for a check that has yet to report them.
+    pub fn note_traces(&self, traces: Traces) -> io::Result<()> {
+        self.change(|record| {
+            let due = record.due.iter_mut().filter(|due| !matches!(due.stage, Stage::Images(_)));
+            due.for_each(|due| due.traces = traces);
+        })
     }
 
     /// Moves check `id` to another stage, or ends it.
@@ -129,8 +156,9 @@ impl NameCheck {
         let dot = File::open(brick.join(DOT_DIR))?;
         let (stat, birth) = (fs::fstat(&dot)?, fs::size_and_birth(&dot)?.1.unwrap_or(0));
         let opened_as = format!("{} {} {birth}", fs::this_mount(&dot)?.trim(), stat.st_ino);
-        let found = list_lost_and_found(brick, stat.st_dev).unwrap_or_default();
+        let listed = list_lost_and_found(brick, stat.st_dev);
         self.change(|record| {
+            let found = listed.as_ref().unwrap_or(&record.lost_and_found).clone();
             if opening.is_new {
                 *record = Record::default();
             } else if record.opened_as != opened_as {
@@ -143,6 +171,8 @@ impl NameCheck {
                     due.was_repaired = true;
                     due.was_alone |= opening.is_alone;
                     due.lost_journal |= opening.lost_journal;
+                } else if let Err(error) = &listed {
+                    due.evidence.get_or_insert(format!("the lost+found of its file system cannot be read ({error})"));
                 }
             }
             (record.opened_as, record.lost_and_found) = (opened_as, found);
@@ -153,11 +183,22 @@ impl NameCheck {
 }
 
 /// The first inode numbers in the `lost+found` of a brick's file system. Repairs need not update its times.
-fn list_lost_and_found(brick: &Path, device: u64) -> Option<BTreeSet<u64>> {
+fn list_lost_and_found(brick: &Path, device: u64) -> io::Result<BTreeSet<u64>> {
     const ENTRIES_MAX: usize = 1_024;
-    let top = brick.ancestors().take_while(|dir| fs::stat(*dir).is_ok_and(|it| it.st_dev == device)).last()?;
-    let entries = fs::entries(File::open(top.join("lost+found")).ok()?).ok()?;
-    Some(entries.take(ENTRIES_MAX).flatten().map(|entry| entry.inode).collect())
+    let mut top = brick;
+    for dir in brick.ancestors().skip(1) {
+        if fs::stat(dir)?.st_dev != device {
+            break;
+        }
+        top = dir;
+    }
+    let dir = match File::open_with(top.join("lost+found"), OFlags::RDONLY | OFlags::DIRECTORY) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(BTreeSet::new());
+        }
+        opened => opened?,
+    };
+    fs::entries(dir)?.take(ENTRIES_MAX).map(|entry| Ok(entry?.inode)).collect()
 }
 
 #[cfg(test)]
@@ -170,7 +211,7 @@ mod tests {
         fs::create_dir(dir.path().join(DOT_DIR)).unwrap();
         let check = NameCheck::of(dir.path(), BrickId([1; 16]));
         let open = |is_new| {
-            check.note_opening(dir.path(), Opening { is_new, ..Opening::default() }).map(|()| check.due()).unwrap()
+            check.note_opening(dir.path(), Opening { is_new, ..Opening::default() }).and_then(|()| check.due()).unwrap()
         };
         let remount = || check.change(|it| it.opened_as = "another".into()).map(|()| open(false).unwrap()).unwrap();
         assert_eq!((open(true), open(false)), (None, None));

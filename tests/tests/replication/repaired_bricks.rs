@@ -198,7 +198,7 @@ fn outage(
 }
 
 #[test]
-fn a_discarded_journal_without_replicas_is_reported_until_a_restart() {
+fn a_discarded_journal_without_replicas_is_reported_until_the_volume_is_stopped() {
     case(&[&DISKS[..], &[Need::Program("xfs_repair")]].concat(), |case| {
         let (mut copies, disk) = start(case, 1)?;
         outage(&mut copies, &disk, "rm -r gone; echo 1 > kept; sync kept", || disk.mount_again())?;
@@ -208,7 +208,10 @@ fn a_discarded_journal_without_replicas_is_reported_until_a_restart() {
         let status =
             outage(&mut copies, &disk, "sleep 0.1; echo 2 > late; sync late", || disk.while_unmounted(discard))?;
         ensure!(status["healthy"] == false && status.to_string().contains("was discarded"), "{status:#}");
-        outage(&mut copies, &disk, "echo 3 > later; sync later", || disk.mount_again())?;
+        let status = outage(&mut copies, &disk, "echo 3 > later; sync later", || disk.mount_again())?;
+        ensure!(status["healthy"] == false && status.to_string().contains("was discarded"), "{status:#}");
+        ctl(&copies, "volume stop VOLUME").and_then(|()| ctl(&copies, "volume start VOLUME"))?;
+        outage(&mut copies, &disk, "echo 4 > last; sync last", || disk.mount_again())?;
         copies.wait_whole(3)
     });
 }
@@ -227,6 +230,7 @@ fn the_recovery_from_a_power_loss_reports_what_a_repair_has_lost() {
         let damage = status["bricks"][0]["damage"].to_string();
         let lines = ["files that are missing", "lost directories", "moved to /lost+found"];
         ensure!(status["healthy"] == false && lines.iter().all(|it| damage.contains(it)), "{status:#}");
+        ctl(&copies, "volume stop VOLUME").and_then(|()| ctl(&copies, "volume start VOLUME"))?;
         // Tidying up is no further repair.
         outage(&mut copies, &disk, "rm bare/3; sync bare", || lose("rm ../lost+found/132"))?;
         copies.wait_whole(3)

@@ -11,6 +11,7 @@ use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_records::effect::{Claim, Item, Old, Place};
+use brickfs_store::name_check::Traces;
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::oneshot;
 
@@ -36,29 +37,34 @@ pub(super) struct Recovery {
     awaits_scan: bool,
     /// Places of objects whose dentry sets may have forgotten them in a power loss.
     strays: BTreeSet<Place>,
-    nameless: Nameless,
+    nameless: Traces,
 }
 
-/// The objects without a name that the recovery has met since the brick was opened.
-#[derive(Clone, Copy, Default)]
-pub struct Nameless {
-    /// Those that it has moved to `lost+found`.
-    pub rescued: u64,
-    /// Those without data, which it has removed.
-    pub removed: u64,
-}
-
-/// See `Nameless`.
-pub fn nameless(set: &SetEngine) -> Nameless {
+/// The objects without a name that the recovery has met. Only `traces` counts all vanished files.
+pub fn nameless(set: &SetEngine) -> Traces {
     set.transactions.recovery.nameless
 }
 
-/// Counts an object in `Nameless::rescued`.
+/// All traces of lost objects that the recovery has removed.
+pub fn traces(set: &SetEngine) -> Traces {
+    let counted = nameless(set);
+    Traces { vanished: counted.vanished + set.store.checksums().vanished_files(), ..counted }
+}
+
+/// Adds the counts of a recovery that was interrupted before it had reported them.
+pub fn add_earlier_traces(set: &mut SetEngine, earlier: Traces) {
+    let counted = &mut set.transactions.recovery.nameless;
+    counted.rescued += earlier.rescued;
+    counted.removed += earlier.removed;
+    counted.vanished += earlier.vanished;
+}
+
+/// Counts an object in `Traces::rescued`.
 pub fn note_rescued(set: &mut SetEngine) {
     set.transactions.recovery.nameless.rescued += 1;
 }
 
-/// Counts an object in `Nameless::removed`.
+/// Counts an object in `Traces::removed`.
 pub fn note_removed(set: &mut SetEngine) {
     set.transactions.recovery.nameless.removed += 1;
 }

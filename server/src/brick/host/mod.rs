@@ -153,6 +153,11 @@ impl Host {
         self.context.images.clone()
     }
 
+    /// The reports of damage that survive a restart.
+    pub fn reports(&self) -> &brickfs_lifecycle::reports::Reports {
+        &self.context.ways.reports
+    }
+
     /// The directory of this node's notes on its bricks.
     pub fn notes_dir(&self) -> &std::path::Path {
         &self.context.ways.notes

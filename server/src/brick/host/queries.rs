@@ -56,6 +56,13 @@ impl Host {
         }
     }
 
+    /// Ends the reports that a comparison of all data, which began `age` ago, has disproved.
+    pub(crate) fn clear_reports(&self, id: VolumeId, set: SetId, age: std::time::Duration) -> std::io::Result<()> {
+        let Some(shard) = self.shard_with(id, set) else { return Ok(()) };
+        shard.lock().brick(set).into_iter().for_each(|engine| self.reports().clear(id, engine, age));
+        self.reports().save_all(self.notes_dir(), &shard)
+    }
+
     /// Whether a volume is read here without a lease.
     pub fn stands_in(&self, id: VolumeId) -> bool {
         self.served(id).is_some_and(|served| served.stands_in())
@@ -126,6 +133,9 @@ impl Host {
             if let Some(fault) = served.shard_of(brick.set).probes.fault(brick.set) {
                 brick.take_offline(fault);
             }
+        }
+        for brick in &mut bricks {
+            brick.damage.extend(served.context.ways.reports.losses(served.id, brick.brick));
         }
         bricks.sort_by_key(|brick| brick.set);
         bricks

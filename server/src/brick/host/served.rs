@@ -285,8 +285,7 @@ impl Served {
         let has_new_brick = self.await_annexes(|set| self.index_of(set) == index);
         let step = || match is_stopped {
             true => {
-                let is_reopening = self.wants_reopening.load(Ordering::Relaxed);
-                before_stop(&shard.volume, self.context.node, &shard.ways, is_reopening);
+                before_stop(&shard.volume, self.context.node, &shard.ways);
                 upkeep::stop(&shard.volume);
                 drop(lock(&shard.reopening));
             }

@@ -8,9 +8,9 @@ use anyhow::ensure;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_set::SetEngine;
-use brickfs_set::transactions::power_loss::{self, Nameless};
+use brickfs_set::transactions::power_loss;
 use brickfs_store::checksums::frozen::RowListing;
-use brickfs_store::name_check::{Due, Stage};
+use brickfs_store::name_check::{Due, Stage, Traces};
 use brickfs_store::posix::handle_path;
 use brickfs_store::walker::{Area, Found, Walker};
 use brickfs_volume::recovery::nameless::lost_file;
@@ -85,34 +85,34 @@ pub(super) fn check(site: &Site, due: &Due, is_replica: bool) -> anyhow::Result<
         job.set_progress(walker.progress());
         ensure!(block_on(job.pace(site)), "the volume was stopped");
     }
-    site.with(|engine| report_repair(engine, due))?;
+    let mut lines = site.with(|engine| describe_repair(engine, due))?;
     if losses.count > 0 && losses.digest != site.check.read()?.losses {
-        losses.lines.insert(0, format!("its file system has lost {} objects, which the log lists", losses.count));
-        site.with(|engine| losses.lines.drain(..).for_each(|line| engine.store().report_damage(line)))?;
+        lines.push(format!("its file system has lost {} objects, which the log lists", losses.count));
+        lines.append(&mut losses.lines);
     }
+    let host = site.host()?;
+    ensure!(site.with(|engine| host.reports().add_losses(site.volume, engine, lines))?, "the volume was stopped");
+    site.save_reports()?;
     site.check.change(|record| record.losses = losses.digest)?;
     job.forget_position();
     job.finish();
     Ok(site.check.advance(id, Some(Stage::Images(u64::MAX)))?)
 }
 
-/// Reports the losses whose traces the recovery from a power loss has removed. An ordinary power loss leaves such traces too,
+/// Describes the losses whose traces the recovery from a power loss has removed. An ordinary power loss leaves such traces too,
 /// so they count only after a repair of the only in-sync brick.
-fn report_repair(engine: &mut SetEngine, due: &Due) {
-    if due.lost_journal {
-        let line =
-            "the journal of its file system was discarded: changes that were synced before the outage may be lost";
-        engine.store().report_damage(line.to_owned());
-    }
-    let Nameless { rescued, removed } = power_loss::nameless(engine);
+fn describe_repair(engine: &SetEngine, due: &Due) -> Vec<String> {
+    let journal =
+        "the journal of its file system was discarded: changes that were synced before the outage may be lost";
+    let Traces { rescued, removed, vanished } = power_loss::traces(engine);
     let counts = [
-        ("files that are missing, or were deleted just before the outage", engine.disk().checksums().vanished_files()),
+        ("files that are missing, or were deleted just before the outage", vanished),
         ("lost directories, symbolic links and empty files", removed),
         ("objects that were moved to /lost+found", rescued),
     ];
-    for (what, count) in counts.into_iter().filter(|(_, count)| due.was_alone && *count > 0) {
-        engine.store().report_damage(format!("its file system was repaired; {what}: {count}"));
-    }
+    let counts = counts.into_iter().filter(|(_, count)| due.was_alone && *count > 0);
+    let lines = counts.map(|(what, count)| format!("its file system was repaired; {what}: {count}"));
+    due.lost_journal.then(|| journal.to_owned()).into_iter().chain(lines).collect()
 }
 
 fn describe_loss(engine: &mut SetEngine, Found { gfid, area }: Found, is_replica: bool) -> Option<String> {

@@ -29,7 +29,7 @@ use brickfs_common::versions::CLUSTER_VERSION_0_5;
 use brickfs_jobs::{Job, JobKind};
 use brickfs_set::SetEngine;
 use brickfs_set::replication::status::{has_all_data, needs_scan};
-use brickfs_store::name_check::{NameCheck, Stage};
+use brickfs_store::name_check::{Due, NameCheck, Stage};
 use brickfs_volume::images::ImageAt;
 use futures::executor::block_on;
 use futures::future::BoxFuture;
@@ -87,7 +87,12 @@ fn sites(state: &ClusterState, node: &Arc<Node>, bricks: &Arc<Bricks>) -> Vec<Si
 /// Shows a due check as a job, also while it waits. Without signs of a loss it does not affect the health, because every
 /// reboot has one.
 pub(super) fn describe(state: &ClusterState, notes: &Path, status: &mut BrickStatus) {
-    let due = NameCheck::of(notes, status.brick).due();
+    let due = NameCheck::of(notes, status.brick).due().unwrap_or_else(|error| {
+        Some(Due {
+            evidence: Some(format!("the node's record of its checks cannot be read ({error})")),
+            ..Due::default()
+        })
+    });
     let Some(due) = due.filter(|_| state.cluster_version >= CLUSTER_VERSION_0_5) else { return };
     let message = due.evidence.map(|evidence| format!("{evidence}, and the check of its names has not finished"));
     status.faults.extend(message.map(|message| Fault::new(Cause::NamesUnchecked, message)));
@@ -162,6 +167,13 @@ impl Site {
         with_engine(&*self.host()?, self.volume, self.set, work).context("the brick was closed")
     }
 
+    /// Call it before the check records its progress, because nothing is reported twice.
+    fn save_reports(&self) -> anyhow::Result<()> {
+        let host = self.host()?;
+        let shard = host.shard_with(self.volume, self.set).context("the brick was closed")?;
+        Ok(host.reports().save_all(host.notes_dir(), &shard)?)
+    }
+
     fn job(&self, subject: &str) -> anyhow::Result<Job> {
         self.with(|engine| engine.jobs().start_for(JobKind::Comparison, subject))
     }
@@ -169,7 +181,8 @@ impl Site {
     fn run(&self, asker: &Asker) {
         let mut failed: Option<(Instant, (u64, u64))> = None;
         let (mut failures, mut handovers) = (0, 0);
-        while let Some((set, due)) = self.map().zip(self.check.due()) {
+        // The status shows a record that cannot be read, and the next tick tries again.
+        while let (Some(set), Ok(Some(due))) = (self.map(), self.check.due()) {
             let is_paused =
                 failed.is_some_and(|(at, when)| when == (set.epoch, due.id) && at.elapsed() < pause_after(failures));
             let result = match due.stage {
@@ -186,7 +199,7 @@ impl Site {
                 failures += 1;
                 failed = Some((Instant::now(), (set.epoch, due.id)));
             }
-            if self.check.due().is_some_and(|next| next.stage == due.stage) {
+            if self.check.due().is_ok_and(|next| next.is_some_and(|next| next.stage == due.stage)) {
                 sleep(TICK);
             }
         }
@@ -201,6 +214,7 @@ impl Site {
             job.finish();
             if outcome? == images::Outcome::Incomplete {
                 self.with(|engine| engine.store().report_damage(images::describe_incomplete(image)))?;
+                self.save_reports()?;
             }
             self.check.advance(id, Some(Stage::Images(image.number)))?;
         }

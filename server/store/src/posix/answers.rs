@@ -26,7 +26,7 @@ use rustix::fs::{Mode, OFlags};
 use std::sync::Arc;
 
 /// Lines about damage that are kept for `volume status`.
-const DAMAGE_LINES_MAX: usize = 100;
+pub(super) const DAMAGE_LINES_MAX: usize = 100;
 /// Directories that are shown above a name in a message.
 const SHOWN_DEPTH_MAX: usize = 64;
 
@@ -390,6 +390,7 @@ impl BrickStore for PosixStore {
             tracing::debug!(brick = %self.path.display(), "listing truncated: {line}");
             return;
         }
+        self.damage_count += 1;
         if self.damage.len() < DAMAGE_LINES_MAX && !self.damage.contains(&line) {
             tracing::error!(brick = %self.path.display(), "{line}");
             #[cfg(any(test, feature = "simulated"))]

@@ -31,6 +31,16 @@ impl BrickCondition for PosixStore {
         self.damage.clear();
     }
 
+    fn restore_damage(&mut self, earlier: &[String]) {
+        self.damage.retain(|line| !earlier.contains(line));
+        self.damage.splice(..0, earlier.iter().cloned());
+        self.damage.truncate(super::answers::DAMAGE_LINES_MAX);
+    }
+
+    fn damage_count(&self) -> u64 {
+        self.damage_count
+    }
+
     fn repair_count(&self) -> u64 {
         self.repairs
     }

@@ -144,6 +144,7 @@ pub struct PosixStore {
     speculation: Option<Arc<speculation::Speculation>>,
     /// What was found damaged, newest last.
     pub damage: Vec<String>,
+    damage_count: u64,
     /// What is found damaged is no news: the last effect of the log is done again, or a compare asks what is there.
     is_redoing: bool,
     unreadable: copies::unreadable::Unreadable,
@@ -271,6 +272,7 @@ impl PosixStore {
             allocator: Allocator::new(disk),
             speculation: speculation::Speculation::of(&root),
             damage: Vec::new(),
+            damage_count: 0,
             is_redoing: false,
             unreadable: Default::default(),
             has_failed_heal: false,
