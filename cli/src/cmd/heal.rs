@@ -16,6 +16,8 @@ const ASK_FIRST: Duration = Duration::from_millis(50);
 const ASK_LAST: Duration = Duration::from_secs(1);
 /// It waits for a restarting brickd for ten times as long as the comparison has run, up to this.
 const RESTART_MAX: Duration = Duration::from_secs(600);
+/// Part of the answer of a brickd that is back, and does not continue the comparison.
+const CANCELLED: &str = "cancelled the comparison";
 
 /// Runs the command.
 pub fn run(global: &Global, name: &str, what: HealWhat, from: Option<String>) -> anyhow::Result<Outcome> {
@@ -55,8 +57,8 @@ fn info(global: &Global, door: &Door, name: &str) -> anyhow::Result<Outcome> {
 /// Begins a compare and waits for its end.
 fn compare(door: &Door, name: &str, action: HealAction, from: Option<String>) -> anyhow::Result<CompareReport> {
     let job: u64 = rand::random();
-    // After a restart, `full` without `--from` might break ties in favour of another primary.
-    let (can_resume, begun) = (action == HealAction::Check || from.is_some(), Instant::now());
+    // A brickd that has no record of it might break the ties of `full` without `--from` in favour of another primary.
+    let (can_repeat, begun) = (action == HealAction::Check || from.is_some(), Instant::now());
     let begin = AdminCall::VolumeHealBegin { name: name.to_owned(), action, job, from };
     let mut result = call(door, &begin)?;
     let (shows, mut pause) = (std::io::stderr().is_terminal(), ASK_FIRST);
@@ -77,19 +79,17 @@ fn compare(door: &Door, name: &str, action: HealAction, from: Option<String>) ->
             (None, None) => std::thread::sleep(pause),
         }
         pause = (pause * 2).min(ASK_LAST);
-        result = match call(door, &AdminCall::VolumeHealJob { job }) {
-            Err(_) if can_resume => resume(door, &begin, (begun.elapsed() * 10).min(RESTART_MAX))?,
-            polled => polled?,
-        };
+        let (poll, patience) = (AdminCall::VolumeHealJob { job }, (begun.elapsed() * 10).min(RESTART_MAX));
+        result = call(door, &poll).or_else(|_| resume(door, if can_repeat { &begin } else { &poll }, patience))?;
     }
 }
 
-/// Repeats the first call until brickd is back. The bricks have saved the position under the job's number.
-fn resume(door: &Door, begin: &AdminCall, patience: Duration) -> anyhow::Result<AdminResult> {
+/// Repeats a call until brickd is back. The bricks have saved the position under the job's number.
+fn resume(door: &Door, repeated: &AdminCall, patience: Duration) -> anyhow::Result<AdminResult> {
     let (deadline, mut shown) = (Instant::now() + patience, String::new());
     loop {
-        match call(door, begin) {
-            Err(error) if Instant::now() < deadline => {
+        match call(door, repeated) {
+            Err(error) if Instant::now() < deadline && !error.to_string().contains(CANCELLED) => {
                 if shown != error.to_string() {
                     shown = error.to_string();
                     eprintln!("brickctl: waiting to continue the comparison: {shown}");

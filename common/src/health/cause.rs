@@ -69,13 +69,14 @@ causes! {
         "check dmesg, then make room on the disk, mount it again or replace it; the brick returns by itself";
     DiskHangs, "disk-hangs", Degraded, "check dmesg and the disk; the brick returns when the disk responds";
     ReadErrors, "read-errors", Damaged,
-        "check dmesg and the disk, and restore the unreadable files; the report lasts until the volume is stopped";
+        "check dmesg and the disk, and restore the unreadable files; the report lasts until the volume is stopped, or \
+         'heal check' reads all replicas without an error";
     OlderCopy, "older-copy", Degraded, "bring back a brick with the newer data, and wait for the heal";
     Full, "full", ReadOnly, "delete files, grow its file system or add bricks";
     Damaged, "damaged", Damaged,
         "restore the files that 'brickctl volume status VOLUME' lists from a backup, or from a replica with 'brickctl \
          volume heal VOLUME full --from GOOD_BRICK', and move files that were created directly on a brick out of it; the \
-         report lasts until the volume is stopped";
+         report lasts until the volume is stopped, or 'heal check' shows that the damage is gone";
     CorruptData, "corrupt-data", Damaged,
         "bring back any absent replica; otherwise restore or delete the files that 'brickctl volume scrub VOLUME status' \
          lists, or keep their contents with 'brickctl volume scrub VOLUME accept PATH'";

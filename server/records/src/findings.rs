@@ -14,6 +14,9 @@ use std::sync::{Mutex, PoisonError};
 /// Held during a change, because two comparisons of a set may end at once.
 static CHANGING: Mutex<()> = Mutex::new(());
 
+/// Each kind of comparison has at most one saved position on a brick.
+const RUNS_MAX: usize = 8;
+
 /// The result of checking one set for one kind of fault.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Finding {
@@ -25,12 +28,30 @@ pub struct Finding {
     pub between: BTreeSet<[(BrickId, u64); 2]>,
     /// The bricks that were compared in full. Earlier disagreements remain unless both bricks are among these.
     pub compared: BTreeSet<BrickId>,
+    /// It comes from a conflict, and the comparison of the whole set has yet to finish.
+    #[serde(default)]
+    pub awaits_comparison: bool,
+    /// The latest comparisons that have begun since it was stored. Their saved positions cannot lie beyond the difference.
+    #[serde(default)]
+    pub runs: Vec<u64>,
 }
 
 impl Finding {
     /// A result that concerns all bricks of the set alike.
     pub fn new(cause: Cause, message: Option<String>) -> Finding {
-        Finding { cause, message, between: BTreeSet::new(), compared: BTreeSet::new() }
+        let (between, compared, awaits_comparison, runs) = Default::default();
+        Finding { cause, message, between, compared, awaits_comparison, runs }
+    }
+
+    /// A change has met an edit, so this replica may differ from any other.
+    pub fn conflict(set: &SetMap, brick: BrickId) -> Finding {
+        let pairs = set.members.iter().filter(|other| other.brick != brick).map(|other| (brick, other.brick));
+        Finding { awaits_comparison: true, ..Finding::differing(set, pairs) }
+    }
+
+    fn applies_to(&self, set: &SetMap) -> bool {
+        let is_member = |(brick, disk): &(BrickId, u64)| set.member(*brick).is_some_and(|it| it.incarnation == *disk);
+        self.between.is_empty() || self.between.iter().any(|pair| pair.iter().all(is_member))
     }
 
     /// These pairs of replicas differ.
@@ -43,6 +64,7 @@ impl Finding {
     }
 
     fn keep_unchecked(&mut self, earlier: &Finding) {
+        self.awaits_comparison |= earlier.awaits_comparison && self.compared.is_empty();
         for pair in earlier.between.iter().filter(|pair| pair.iter().any(|(brick, _)| !self.compared.contains(brick))) {
             self.between.insert(*pair);
             self.message.clone_from(&earlier.message);
@@ -50,46 +72,92 @@ impl Finding {
     }
 }
 
-fn read(path: &Path) -> Option<Finding> {
-    serde_json::from_slice(&fs::read(path).ok()?).ok()
+fn read(path: &Path) -> io::Result<Option<Finding>> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => Ok(Some(serde_json::from_slice(&read?)?)),
+    }
 }
 
 fn directory(notes: &Path, volume: VolumeId, set: SetId) -> PathBuf {
     notes.join(format!("{volume}-{set}.findings"))
 }
 
+fn read_difference(notes: &Path, volume: VolumeId, set: SetId) -> io::Result<Option<Finding>> {
+    read(&directory(notes, volume, set).join(Cause::ReplicasDiffer.name()))
+}
+
+fn write(notes: &Path, dir: &Path, finding: &Finding) -> io::Result<()> {
+    let new = dir.with_extension("new");
+    fs::create_dir_all(dir)?;
+    let mut file = File::create(&new)?;
+    file.write_all(&serde_json::to_vec(finding)?)?;
+    file.sync_all()?;
+    fs::rename(new, dir.join(finding.cause.name()))?;
+    [dir, notes].into_iter().try_for_each(|dir| File::open(dir)?.sync_all())
+}
+
 /// Updates the set's finding of the same cause.
 pub fn store(notes: &Path, volume: VolumeId, set: SetId, finding: &Finding) -> io::Result<()> {
     let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = directory(notes, volume, set);
-    let (path, new) = (dir.join(finding.cause.name()), dir.with_extension("new"));
-    let (earlier, mut finding) = (read(&path), finding.clone());
-    if let Some(earlier) = &earlier {
-        finding.keep_unchecked(earlier);
-        if finding == *earlier {
+    let (path, mut finding) = (dir.join(finding.cause.name()), finding.clone());
+    // A new result replaces an unreadable one, which could otherwise never be cleared.
+    if let Ok(Some(earlier)) = read(&path) {
+        finding.keep_unchecked(&earlier);
+        if finding == earlier {
             return Ok(());
         }
     }
     if finding.message.is_none() {
         return if path.try_exists()? { fs::remove_file(path) } else { Ok(()) };
     }
-    fs::create_dir_all(&dir)?;
-    let mut file = File::create(&new)?;
-    file.write_all(&serde_json::to_vec(&finding)?)?;
-    file.sync_all()?;
-    fs::rename(new, path)?;
-    [&dir, notes].into_iter().try_for_each(|dir| File::open(dir)?.sync_all())
+    write(notes, &dir, &finding)
 }
 
-/// The findings that still apply to a set.
+/// The findings that still apply to a set. One that cannot be read counts as a fault.
 pub fn load(notes: &Path, volume: VolumeId, set: &SetMap) -> Vec<Fault> {
-    let is_member = |(brick, disk): &(BrickId, u64)| set.member(*brick).is_some_and(|it| it.incarnation == *disk);
-    let fault = |entry: io::Result<fs::DirEntry>| {
-        let Finding { cause, message, between, .. } = read(&entry.ok()?.path())?;
-        let applies = between.is_empty() || between.iter().any(|pair| pair.iter().all(is_member));
-        Some(Fault::new(cause, message.filter(|_| applies)?))
+    let unreadable = |cause, error: io::Error| {
+        Fault::new(cause, format!("the result of its last comparison cannot be read ({error}): run 'heal check'"))
     };
-    fs::read_dir(directory(notes, volume, set.id)).into_iter().flatten().filter_map(fault).collect()
+    let fault = |entry: io::Result<fs::DirEntry>| {
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(error) => return Some(unreadable(Cause::ReplicasDiffer, error)),
+        };
+        let cause: Cause = serde_json::from_value(entry.file_name().to_str()?.into()).ok()?;
+        match read(&entry.path()) {
+            Ok(finding) => Some(Fault::new(cause, finding.filter(|it| it.applies_to(set))?.message?)),
+            // No result would replace a file with an unknown name.
+            Err(error) => (cause != Cause::Other).then(|| unreadable(cause, error)),
+        }
+    };
+    match fs::read_dir(directory(notes, volume, set.id)) {
+        Ok(entries) => entries.filter_map(fault).collect(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(error) => vec![unreadable(Cause::ReplicasDiffer, error)],
+    }
+}
+
+/// Whether the comparison after a conflict is due. It also is if the finding cannot be read.
+pub fn awaits_comparison(notes: &Path, volume: VolumeId, set: &SetMap) -> bool {
+    let is_due = |finding: Finding| finding.awaits_comparison && finding.applies_to(set);
+    read_difference(notes, volume, set.id).map_or(true, |finding| finding.is_some_and(is_due))
+}
+
+/// Whether the saved position of a comparison may lie beyond a known difference.
+pub fn outdates(notes: &Path, volume: VolumeId, set: &SetMap, run: u64) -> bool {
+    let is_newer = |finding: Finding| finding.applies_to(set) && !finding.runs.contains(&run);
+    read_difference(notes, volume, set.id).map_or(true, |finding| finding.is_some_and(is_newer))
+}
+
+/// Records that a comparison starts from the beginning. Call it once its earlier position is deleted.
+pub fn note_run(notes: &Path, volume: VolumeId, set: SetId, run: u64) -> io::Result<()> {
+    let _changing = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+    let Some(mut finding) = read_difference(notes, volume, set)? else { return Ok(()) };
+    finding.runs.insert(0, run);
+    finding.runs.truncate(RUNS_MAX);
+    write(notes, &directory(notes, volume, set), &finding)
 }
 
 #[cfg(test)]

@@ -164,6 +164,15 @@ pub enum BrickOrder {
         /// The result.
         finding: findings::Finding,
     },
+    /// An operator's comparison has read all data of a set and found the replicas equal. Unknown to 0.5.0.
+    ClearReports {
+        /// The volume.
+        volume: VolumeId,
+        /// The set.
+        set: SetId,
+        /// How long ago the comparison began. Later reports stay.
+        age_ms: u64,
+    },
     /// Answers the damaged ranges of a file. Since cluster version 7.
     ListDamage(FileOnBrick),
     /// Take the present contents of a damaged file as correct. Since cluster version 7.
@@ -236,6 +245,9 @@ impl BrickOrder {
             BrickOrder::AcceptDamage(_) | BrickOrder::AcceptUnverified(_) => {
                 Some("acceptance of a damaged file".to_owned())
             }
+            BrickOrder::ClearReports { volume, set, .. } => {
+                Some(format!("end of the reports of damage in set {set} of volume {volume}"))
+            }
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -299,6 +311,10 @@ impl Manager {
             }
             BrickOrder::StoreFinding { volume, set, finding } => {
                 findings::store(self.bricks.host().notes_dir(), volume, set, &finding)?;
+                serde_json::to_vec(&())?
+            }
+            BrickOrder::ClearReports { volume, set, age_ms } => {
+                self.bricks.host().clear_reports(volume, set, Duration::from_millis(age_ms))?;
                 serde_json::to_vec(&())?
             }
             BrickOrder::NameCheck(order) => {

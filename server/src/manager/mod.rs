@@ -107,7 +107,7 @@ pub struct Manager {
     role: NodeRole,
     /// Held while a create looks at disks and makes bricks, so that two do not take the same directory.
     creating: Mutex<()>,
-    heals: heal::Jobs,
+    heals: Arc<heal::Jobs>,
     prechecks: heal::precheck::Prechecks,
     surveys: Surveys,
     spare_probes: spares::probe::Probes,
@@ -123,7 +123,7 @@ impl Manager {
         let bricks = Bricks::new(host);
         let creating = Mutex::new(());
         drop(thread.run(brick_orders::end_interrupted_creates(node.clone(), records.clone())));
-        let heals = heal::Jobs::default();
+        let heals = Arc::default();
         let scrubber = scrub::Scrubber::new(&node, &bricks, thread.handle());
         Arc::new(Manager {
             node,
@@ -157,6 +157,7 @@ impl Manager {
         drop(self.thread.run(snapshots::upkeep::run(self.node.clone(), self.bricks.clone())));
         drop(self.thread.run(set_care::spread_primaries(self.node.clone(), self.bricks.clone())));
         drop(self.thread.run(name_check::run(self.node.clone(), self.bricks.clone(), self.asker())));
+        drop(self.thread.run(heal::resume::run(self.asker(), self.heals.clone())));
         drop(self.thread.run(self.scrubber.clone().run(self.node.clone(), self.asker())));
     }
 
@@ -407,7 +408,7 @@ impl Manager {
             AdminCall::VolumeHealBegin { name, action, job, from } => {
                 AdminResult::HealJob(heal::jobs::begin(self, &name, action, from.as_deref(), job)?)
             }
-            AdminCall::VolumeHealJob { job } => AdminResult::HealJob(heal::jobs::poll(&self.heals, job)?),
+            AdminCall::VolumeHealJob { job } => AdminResult::HealJob(heal::jobs::poll(self, job)?),
             AdminCall::VolumeAddBrick { name, .. }
             | AdminCall::VolumeRebalance { name, .. }
             | AdminCall::VolumeRemoveBrick { name, .. } => resize_status(&name, &[])?,

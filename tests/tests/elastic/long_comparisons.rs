@@ -12,13 +12,13 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
-const MIB: u64 = 1 << 20;
+pub const MIB: u64 = 1 << 20;
 
-fn run_in(dir: &Path, script: &str) -> anyhow::Result<()> {
+pub fn run_in(dir: &Path, script: &str) -> anyhow::Result<()> {
     shell(&format!("set -e; cd \"$1\"; {script}"), &[&dir])?.ok().map(drop)
 }
 
-fn fill(pool: &Pool, script: &str) -> anyhow::Result<()> {
+pub fn fill(pool: &Pool, script: &str) -> anyhow::Result<()> {
     let mount = pool.mount("m")?;
     run_in(mount.path(), script)?;
     mount.unmount()?;
@@ -26,7 +26,7 @@ fn fill(pool: &Pool, script: &str) -> anyhow::Result<()> {
 }
 
 /// One set with checksums, and a spare node.
-fn start(case: &Case, replica: usize, script: &str) -> anyhow::Result<Pool> {
+pub fn start(case: &Case, replica: usize, script: &str) -> anyhow::Result<Pool> {
     let pool = Pool::start(case, replica + 1, 1, replica)?;
     Scrub::new(pool.nodes.socket(1), VOLUME).wait_covered()?;
     fill(&pool, script).map(|()| pool)
@@ -37,11 +37,11 @@ fn bytes_read(pool: &Pool, node: usize) -> anyhow::Result<u64> {
     Ok(io.lines().find_map(|line| line.strip_prefix("rchar: ")).context("no rchar")?.parse()?)
 }
 
-fn rot(pool: &Pool, member: usize, offset: u64) -> anyhow::Result<()> {
+pub fn rot(pool: &Pool, member: usize, offset: u64) -> anyhow::Result<()> {
     run_in(&pool.path(0, member), &format!("printf rot | dd of=image bs=1 seek={offset} conv=notrunc status=none"))
 }
 
-fn primary(pool: &Pool) -> anyhow::Result<usize> {
+pub fn primary(pool: &Pool) -> anyhow::Result<usize> {
     let status = pool.json("status", &[])?;
     pool.bricks(0).iter().position(|brick| status["sets"][0]["primary"] == brick.as_str()).context("no primary")
 }
@@ -95,7 +95,7 @@ fn each_name_that_any_replica_of_a_large_directory_lacks_is_found_once() {
 }
 
 /// Slows down the jobs, starts a command on node 1, and waits until its saved position lies within the only file.
-fn run_halfway<T>(pool: &Pool, args: &[&str], file: &str, start: impl FnOnce(Command) -> T) -> anyhow::Result<T> {
+pub fn run_halfway<T>(pool: &Pool, args: &[&str], file: &str, start: impl FnOnce(Command) -> T) -> anyhow::Result<T> {
     pool.volume("set", &["job-budget", "1%"])?.ok()?;
     let (mut command, before) = (Command::new(program("brickctl")?), bytes_read(pool, 2)?);
     command.arg("--socket").arg(pool.nodes.socket(1)).args(["-y", "volume"]).args(args);

@@ -15,6 +15,7 @@ mod failed_heals;
 mod file_handles;
 mod image_heals;
 mod inodes;
+mod interrupted_work;
 mod lifetime;
 mod long_comparisons;
 mod many_bricks;

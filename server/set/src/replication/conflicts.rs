@@ -76,7 +76,18 @@ pub fn make_way(engine: &mut SetEngine, effect: &Effect, keys: &[Key]) -> Result
 
 /// Records that the replicas have turned out to differ.
 pub fn note(engine: &mut SetEngine) {
-    engine.replica_mut().into_iter().for_each(|replica| replica.compares.conflict_at_ms = Some(replica.now_ms()));
+    if let Some(replica) = engine.replica_mut() {
+        (replica.compares.conflict_at_ms, replica.compares.is_conflict_stored) = (Some(replica.now_ms()), false);
+    }
+}
+
+/// A backup asks for the comparison. Its own node has the finding. Another one here would outdate the position of a
+/// comparison that has just begun for the same conflict.
+pub(super) fn note_request(engine: &mut SetEngine) {
+    if let Some(replica) = engine.replica_mut() {
+        let now_ms = replica.now_ms();
+        replica.compares.is_conflict_stored |= replica.compares.conflict_at_ms.replace(now_ms).is_none();
+    }
 }
 
 /// Requests the comparison once the wrong replica is back in sync. The primary's node runs it.
@@ -86,8 +97,7 @@ pub(super) fn tick(shard: &impl Shard, engine: &mut SetEngine) {
     let map = replica.member.map().clone();
     if !std::mem::replace(&mut replica.compares.is_conflict_stored, true) {
         // The request or the comparison may fail, and the volume must not look healthy then.
-        let others = map.members.iter().map(|member| member.brick).filter(|brick| *brick != replica.me);
-        shard.note_finding(map.id, &Finding::differing(&map, others.map(|brick| (replica.me, brick))));
+        shard.note_finding(map.id, &Finding::conflict(&map, replica.me));
     }
     if map.is_whole() && replica.now_ms() >= since_ms + COMPARE_AFTER_MS {
         (replica.compares.conflict_at_ms, replica.compares.is_conflict_stored) = (None, false);

@@ -51,7 +51,7 @@ pub fn on_message<S: Shard>(
         repair::schedule::enqueue(shard, replica, chunks);
     }
     match replica.member.find_rollback(from, &message) {
-        None if matches!(message, Message::Differed) => conflicts::note(engine),
+        None if matches!(message, Message::Differed) => conflicts::note_request(engine),
         None => {
             replica.member.on_message(replica.now_ms(), from, message);
             drive(shard, state, set);

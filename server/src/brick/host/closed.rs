@@ -4,7 +4,6 @@
 
 use super::{Host, lock};
 use brickfs_common::cluster::state::ClusterState;
-use brickfs_common::health::Cause;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_lifecycle::conversion::{lock_brick, open_complete};
 use brickfs_records::findings;
@@ -21,8 +20,14 @@ pub fn answer_any(
     (id, set, brick): (VolumeId, SetId, BrickId),
     question: Question,
 ) -> Result<Answer, Stop> {
-    if matches!(question, Question::Step(_, Ask::Load(_))) && is_known_to_differ(host, state, id, set) {
-        // The difference may lie before the saved position.
+    if let Question::Step(session, Ask::Load(run)) = question
+        && let Some(map) = state.volume_by_id(id).and_then(|volume| volume.map.sets.get(usize::from(set.0)))
+        && findings::outdates(host.notes_dir(), id, map, run)
+    {
+        let deleted = answer_any(host, state, (id, set, brick), Question::Step(session, Ask::Save(run, None)));
+        if let Ok(Err(error)) = deleted.map(|_| findings::note_run(host.notes_dir(), id, set, run)) {
+            tracing::warn!(%set, "cannot record a comparison, so it would start again after an interruption: {error}");
+        }
         return Ok(Answer::Step(Reply::Position(None), Duration::ZERO));
     }
     let Some(volume) = state.volume_by_id(id).filter(|volume| !volume.started) else {
@@ -44,12 +49,6 @@ pub fn answer_any(
         Stop::UNAVAILABLE
     })?;
     answer_closed(&mut *store, set.id, &host.closed_comparisons, question)
-}
-
-fn is_known_to_differ(host: &Host, state: &ClusterState, id: VolumeId, set: SetId) -> bool {
-    let Some(volume) = state.volume_by_id(id) else { return false };
-    let faults = volume.map.sets.get(usize::from(set.0)).map(|set| findings::load(host.notes_dir(), id, set));
-    faults.into_iter().flatten().any(|fault| fault.cause == Cause::ReplicasDiffer)
 }
 
 fn is_closed(host: &Host, id: VolumeId) -> bool {

@@ -25,8 +25,8 @@ pub(in crate::manager) fn report(manager: &Manager, name: &str) -> anyhow::Resul
     let is_compared = read_check_of(&volume.map.options) != ReadCheck::Off;
     let look = |set: &SetMap| {
         let of = SetNow { volume: volume.map.id, set: set.clone(), is_started: volume.started };
-        let undecided = if is_compared { asker.undecided(&of) } else { Vec::new() };
-        SetHeal { undecided, ..describe_set(set, &asker.healths(&of)) }
+        let undecided = if is_compared { asker.undecided(&of) } else { Ok(Vec::new()) };
+        with_undecided(describe_set(set, &asker.healths(&of)), undecided)
     };
     let mut sets: Vec<SetHeal> = volume.map.live_sets().map(look).collect();
     for set in &mut sets {
@@ -51,11 +51,12 @@ impl Asker {
     }
 
     /// Files that are not read until somebody has decided what is right, with where they are as far as the primary knows it.
-    /// Where that does not answer, its set has a note.
-    fn undecided(&self, of: &SetNow) -> Vec<Difference> {
-        let Ok(Answer::Undecided(files)) = self.ask(of, of.set.primary, Question::Undecided) else { return Vec::new() };
+    fn undecided(&self, of: &SetNow) -> anyhow::Result<Vec<Difference>> {
+        let Answer::Undecided(files) = self.ask(of, of.set.primary, Question::Undecided)? else {
+            anyhow::bail!("unexpected reply");
+        };
         if files.is_empty() {
-            return Vec::new();
+            return Ok(Vec::new());
         }
         let keys = files.iter().map(|(gfid, _)| Key::Object { gfid: *gfid }).collect();
         let paths = match self.ask(of, of.set.primary, Question::Paths(keys)) {
@@ -67,7 +68,18 @@ impl Asker {
             let members = values.into_iter().map(|(brick, has)| MemberValue { brick: of.name(brick), has });
             Difference { path, gfid, what, members: members.collect(), is_healed: false }
         };
-        files.into_iter().zip(paths).map(difference).collect()
+        Ok(files.into_iter().zip(paths).map(difference).collect())
+    }
+}
+
+/// Adds the files that wait for a decision, or a note that they are not known.
+fn with_undecided(set: SetHeal, undecided: anyhow::Result<Vec<Difference>>) -> SetHeal {
+    match undecided {
+        Ok(undecided) => SetHeal { undecided, ..set },
+        Err(error) => {
+            let note = format!("its primary did not list the files whose replicas differ: {error:#}");
+            SetHeal { note: set.note.or(Some(note)), ..set }
+        }
     }
 }
 

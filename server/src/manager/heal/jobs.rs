@@ -1,17 +1,22 @@
 //! Compares that go on: each has a thread and a number that who asked for it has chosen. One ends when nobody asks for it any
-//! more: a `brickctl` that was interrupted leaves nothing behind.
+//! more: a `brickctl` that was interrupted leaves nothing behind. One that a restart of the node has interrupted continues
+//! (`plan`), also if its client is gone, until another comparison of the volume takes its place.
 
-use super::Asker;
 use super::compare::Comparing;
-use super::{find_volume, place_of};
+use super::plan::Plan;
+use super::{Asker, SetNow, find_volume, place_of};
 use crate::manager::Manager;
 use crate::manager::brick_path::parse_brick;
+use crate::manager::node::now_ms;
 use crate::manager::task_table::{Limit, NotStarted, Task, TaskTable};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::heal_report::{CompareReport, HealAction, HealJob, SetCompare};
+use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::state::{VOLUMES_MAX, VolumeState};
-use brickfs_common::ids::{BrickId, SetId};
+use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_set::replication::comparison::Purpose;
+use brickfs_set::replication::inspect::Question;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -19,12 +24,22 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(30);
 /// So long is it known what came of one.
 const KEPT: Duration = Duration::from_secs(300);
+/// How often a running comparison renews its record.
+const SAVE_EVERY: Duration = Duration::from_secs(600);
+/// After a restart, a comparison waits this long for the node's bricks to catch up.
+const CATCH_UP_MAX: Duration = Duration::from_secs(600);
+/// How long a new comparison waits for the end of one that it replaces.
+const REPLACE_WAIT: Duration = Duration::from_secs(15);
 /// Each volume can have one running comparison.
 const LIMIT: Limit = Limit::Running { max: VOLUMES_MAX, kept: VOLUMES_MAX };
 
 /// The compares that this node runs or has run.
 #[derive(Default)]
-pub struct Jobs(TaskTable<Comparison, Compared>);
+pub struct Jobs {
+    table: TaskTable<Comparison, Compared>,
+    /// Whether the interrupted comparisons have been started. Locked before the table.
+    has_resumed: Mutex<bool>,
+}
 
 struct Comparison {
     number: u64,
@@ -42,6 +57,10 @@ pub struct Job {
     /// It ends when nobody has asked for it for this long.
     patience: Duration,
     asked_at: Mutex<Instant>,
+    /// No client has asked for it since a restart, so the patience does not apply.
+    is_orphan: AtomicBool,
+    /// Another comparison is waiting for its end.
+    is_replaced: AtomicBool,
     is_wanted: IsWanted,
     now: Mutex<HealJob>,
 }
@@ -55,7 +74,8 @@ impl Job {
     pub(super) fn new(patience: Duration) -> Job {
         let now =
             HealJob { set: SetId(0), done_permille: 0, differences_count: 0, doing: None, result: None, error: None };
-        Job { patience, asked_at: Mutex::new(Instant::now()), is_wanted: Arc::new(|| true), now: Mutex::new(now) }
+        let (asked_at, (is_orphan, is_replaced)) = (Mutex::new(Instant::now()), Default::default());
+        Job { patience, asked_at, is_orphan, is_replaced, is_wanted: Arc::new(|| true), now: Mutex::new(now) }
     }
 
     /// A job that no client polls.
@@ -64,11 +84,12 @@ impl Job {
     }
 
     pub(super) fn is_abandoned(&self) -> bool {
-        lock(&self.asked_at).elapsed() > self.patience
+        !self.is_orphan.load(Ordering::SeqCst) && lock(&self.asked_at).elapsed() > self.patience
     }
 
     pub(super) fn look(&self) -> HealJob {
         *lock(&self.asked_at) = Instant::now();
+        self.is_orphan.store(false, Ordering::SeqCst);
         lock(&self.now).clone()
     }
 
@@ -76,6 +97,7 @@ impl Job {
     pub(super) fn note(&self, change: impl FnOnce(&mut HealJob)) -> anyhow::Result<()> {
         change(&mut lock(&self.now));
         anyhow::ensure!((self.is_wanted)(), "the comparison was stopped");
+        anyhow::ensure!(!self.is_replaced.load(Ordering::SeqCst), "another comparison has taken its place");
         if self.is_abandoned() {
             bail!("no client asked for its progress for {} s", self.patience.as_secs());
         }
@@ -84,35 +106,49 @@ impl Job {
 }
 
 impl Jobs {
-    /// Starts `work` unless a comparison has this number already, and returns the status.
+    /// Starts `work` unless a comparison has this number already.
     fn begin(
         &self,
         number: u64,
         volume: &str,
+        job: Job,
         work: impl FnOnce(&Arc<Job>) -> anyhow::Result<CompareReport> + Send + 'static,
-    ) -> anyhow::Result<HealJob> {
-        let mut tasks = self.0.lock();
+    ) -> anyhow::Result<Arc<Task<Comparison, Compared>>> {
+        let mut tasks = self.table.lock();
         tasks.remove_if(|task| !task.is_running() && lock(&task.state().job.asked_at).elapsed() >= KEPT);
         if let Some(task) = tasks.find(|task| task.state().number == number) {
-            return Ok(status(&task));
+            return Ok(task);
         }
         if tasks.find(|task| task.state().volume == volume && task.is_running()).is_some() {
             bail!("the bricks of volume '{volume}' are being compared already: wait until that has finished");
         }
-        let job = Arc::new(Job::new(PATIENCE));
         let started = tasks.start(
             LIMIT,
             std::thread::Builder::new().name("heal-compare".into()),
-            Comparison { number, volume: volume.to_owned(), job: job.clone() },
+            Comparison { number, volume: volume.to_owned(), job: Arc::new(job) },
             move |task| work(&task.state().job).map_err(|error| format!("{error:#}")),
             |_| Err("it failed inside brickd; see its log".to_owned()),
         );
         match started {
-            Ok(task) => Ok(status(&task)),
+            Ok(task) => Ok(task),
             Err(NotStarted::Full) => bail!("{VOLUMES_MAX} volumes are being compared already: try again later"),
-            Err(NotStarted::NoThread(error)) => {
-                Ok(HealJob { error: Some(format!("cannot start a thread for it: {error}")), ..job.look() })
-            }
+            Err(NotStarted::NoThread(error)) => bail!("cannot start a thread for the comparison: {error}"),
+        }
+    }
+
+    fn status_of(&self, number: u64) -> anyhow::Result<HealJob> {
+        let found = self.table.lock().find(|task| task.state().number == number);
+        let task = found.context("brickd restarted, which cancelled the comparison: run the command again")?;
+        Ok(status(&task))
+    }
+
+    /// Ends another comparison of the volume if it has had no client since a restart. Nobody else could stop it.
+    fn replace_orphan(&self, number: u64, volume: &str) {
+        let is_orphan = |it: &Comparison| it.volume == volume && it.job.is_orphan.load(Ordering::SeqCst);
+        let orphan = self.table.lock().find(|task| task.state().number != number && is_orphan(task.state()));
+        if let Some(task) = orphan {
+            task.state().job.is_replaced.store(true, Ordering::SeqCst);
+            task.wait(REPLACE_WAIT);
         }
     }
 }
@@ -134,27 +170,101 @@ pub(in crate::manager) fn begin(
     from: Option<&str>,
     number: u64,
 ) -> anyhow::Result<HealJob> {
+    let (asker, jobs) = (manager.asker(), &manager.heals);
+    resume_once(jobs, &asker);
+    // The source of a comparison that continues may still be catching up.
+    if let Ok(status) = jobs.status_of(number) {
+        return Ok(status);
+    }
     // The parts of striped files are checked also where there are no replicas.
     let striped = manager.volume(name).ok().filter(|volume| volume.started && volume.map.stripes.is_some());
     let volume = striped.map_or_else(|| find_volume(&*manager.state()?, name), Ok)?;
-    let sources = sources(&volume, from)?;
-    let (asker, is_named) = (manager.asker(), from.is_some());
-    manager.heals.begin(number, name, move |job| {
-        let begin = |set, may_heal| {
-            let action = if may_heal { action } else { HealAction::Check };
-            Comparing::new(asker.clone(), volume.map.id, set, action, job.clone())
-                .named(is_named)
-                .resumable(Purpose::Check, number)
-        };
-        check_stripes(&asker, &volume, compare_all(&volume, &sources, begin)?)
-    })
+    let plan = Plan { number, action, sources: sources(&volume, from)?, is_named: from.is_some(), saved_ms: now_ms() };
+    jobs.replace_orphan(number, name);
+    start(jobs, asker, volume, plan, false)?;
+    jobs.status_of(number)
 }
 
 /// How that stands.
-pub(in crate::manager) fn poll(heals: &Jobs, number: u64) -> anyhow::Result<HealJob> {
-    let found = heals.0.lock().find(|task| task.state().number == number);
-    let task = found.context("brickd restarted, which cancelled the comparison: run the command again")?;
-    Ok(status(&task))
+pub(in crate::manager) fn poll(manager: &Manager, number: u64) -> anyhow::Result<HealJob> {
+    anyhow::ensure!(resume_once(&manager.heals, &manager.asker()), "brickd is starting");
+    manager.heals.status_of(number)
+}
+
+/// Starts the comparisons that a restart has interrupted. Returns false if the node is not ready for that yet.
+pub(super) fn resume_once(jobs: &Jobs, asker: &Asker) -> bool {
+    let mut has_resumed = lock(&jobs.has_resumed);
+    if let (false, true, Ok(host), Ok(state)) = (*has_resumed, asker.is_serving(), asker.host(), asker.state()) {
+        *has_resumed = true;
+        for volume in state.volumes.values() {
+            let Some(plan) = Plan::load(host.notes_dir(), volume) else { continue };
+            tracing::info!(volume = volume.map.name, "an interrupted comparison of the replicas continues");
+            if let Err(error) = start(jobs, asker.clone(), volume.clone(), plan, true) {
+                tracing::warn!(volume = volume.map.name, "cannot continue the comparison of the replicas: {error:#}");
+            }
+        }
+    }
+    *has_resumed
+}
+
+/// Runs a plan, which has a record until it ends for another reason than a shutdown.
+fn start(jobs: &Jobs, asker: Asker, volume: Arc<VolumeState>, plan: Plan, is_resumed: bool) -> anyhow::Result<()> {
+    let (notes, id, name) = (asker.host()?.notes_dir().to_owned(), volume.map.id, volume.map.name.clone());
+    let (record, saved_at) = ((plan.clone(), notes.clone()), Mutex::new(Instant::now()));
+    // Only the comparison's thread calls this, so the record cannot return after its removal.
+    let is_wanted: IsWanted = Arc::new(move || {
+        if lock(&saved_at).elapsed() > SAVE_EVERY {
+            *lock(&saved_at) = Instant::now();
+            record.0.save(&record.1, id);
+        }
+        true
+    });
+    let job = Job { is_wanted, is_orphan: is_resumed.into(), ..Job::new(PATIENCE) };
+    let started = jobs.begin(plan.number, &name, job, move |job| {
+        plan.save(&notes, id);
+        let ready = if is_resumed { await_own_bricks(&asker, id, job) } else { Ok(volume) };
+        let result = ready.and_then(|volume| compare(&asker, &volume, &plan, job));
+        if asker.is_serving() {
+            Plan::remove(&notes, id);
+        }
+        match result.as_ref().map(|report| report.equal) {
+            _ if !is_resumed => {}
+            Ok(is_equal) => tracing::info!(volume = %id, is_equal, "the interrupted comparison has finished"),
+            Err(error) => tracing::warn!(volume = %id, "the interrupted comparison has ended early: {error:#}"),
+        }
+        result
+    });
+    started.map(drop)
+}
+
+/// Waits until this node's bricks are back in sync, because a comparison would leave them out. Returns the volume as it is then.
+fn await_own_bricks(asker: &Asker, id: VolumeId, job: &Job) -> anyhow::Result<Arc<VolumeState>> {
+    let (node, begun) = (asker.host()?.node(), Instant::now());
+    loop {
+        let state = asker.state()?;
+        let volume = state.volumes.values().find(|it| it.map.id == id && it.started);
+        let volume = volume.context("the volume was stopped meanwhile")?;
+        let is_back = |set: &SetMap| {
+            let Some(own) = set.member_on(node) else { return true };
+            let now = SetNow { volume: id, set: set.clone(), is_started: true };
+            set.in_sync.contains(&own.brick) && asker.ask(&now, own.brick, Question::Health).is_ok()
+        };
+        if begun.elapsed() > CATCH_UP_MAX || volume.map.live_sets().all(is_back) {
+            return Ok(volume.clone());
+        }
+        job.note(|now| now.doing = Some("waiting for the bricks of the restarted node".to_owned()))?;
+        std::thread::sleep(Duration::from_millis(200));
+    }
+}
+
+fn compare(asker: &Asker, volume: &VolumeState, plan: &Plan, job: &Arc<Job>) -> anyhow::Result<CompareReport> {
+    let begin = |set, may_heal| {
+        let action = if may_heal { plan.action } else { HealAction::Check };
+        Comparing::new(asker.clone(), volume.map.id, set, action, job.clone())
+            .named(plan.is_named)
+            .resumable(Purpose::Check, plan.number)
+    };
+    check_stripes(asker, volume, compare_all(volume, &plan.sources, begin)?)
 }
 
 /// The sets that may be healed, each with the brick whose version wins where there is no majority.
@@ -203,14 +313,15 @@ mod tests {
     fn a_compare_begins_once_and_one_volume_has_one() {
         let jobs = Jobs::default();
         let (end, ended) = std::sync::mpsc::channel::<&str>();
-        jobs.begin(1, "v", move |_| bail!(ended.recv()?)).unwrap();
-        let first = jobs.0.lock().find(|_| true).unwrap();
-        let begin = |number, volume| jobs.begin(number, volume, |_| bail!("another"));
+        let first = jobs.begin(1, "v", Job::new(PATIENCE), move |_| bail!(ended.recv()?)).unwrap();
+        let begin = |number, volume| {
+            jobs.begin(number, volume, Job::new(PATIENCE), |_| bail!("another")).map(|task| status(&task))
+        };
         assert!(begin(1, "v").unwrap().error.is_none(), "its answer was lost");
         assert!(begin(2, "v").err().unwrap().to_string().contains("already"));
-        assert!(begin(3, "w").is_ok() && poll(&jobs, 9).is_err());
+        assert!(begin(3, "w").is_ok() && jobs.status_of(9).is_err());
         end.send("ended").unwrap();
         assert!(first.wait(KEPT).is_some() && begin(2, "v").is_ok());
-        assert_eq!(poll(&jobs, 1).unwrap().error.as_deref(), Some("ended"));
+        assert_eq!(jobs.status_of(1).unwrap().error.as_deref(), Some("ended"));
     }
 }

@@ -1,10 +1,12 @@
 //! `brickctl volume heal`: what is left, and members compared while everything goes on. The node that is asked asks the bricks of
-//! each set over the `Cluster` service; it keeps nothing that the next one would need.
+//! each set over the `Cluster` service.
 //!
 //! ```text
 //! mod.rs      questions to bricks, here and on other nodes
 //! info.rs     what is left to be healed
 //! jobs.rs     compares that go on, and who asks for them
+//! plan.rs     what an operator has asked for, across a restart
+//! resume.rs   continues what a restart has interrupted
 //! compare/    one set: portions, then what is inside, then keys in the order of effects
 //! names.rs    the names of a directory
 //! position.rs which bricks were compared how far, across interruptions
@@ -22,12 +24,15 @@ pub(super) mod jobs;
 pub(super) mod lost_names;
 mod mend;
 mod names;
+mod plan;
 mod position;
 pub(super) mod precheck;
 mod publish;
 pub mod restore;
+pub(super) mod resume;
 mod session;
 
+use crate::brick::host::Host;
 use crate::brick::host::closed::answer_any;
 use crate::manager::Manager;
 use crate::manager::bricks::Bricks;
@@ -109,6 +114,15 @@ impl SetNow {
 impl Asker {
     fn state(&self) -> anyhow::Result<Arc<ClusterState>> {
         Ok(self.node.upgrade().context("brickd is stopping")?.state()?)
+    }
+
+    fn host(&self) -> anyhow::Result<Arc<Host>> {
+        Ok(self.bricks.upgrade().context("brickd is stopping")?.host())
+    }
+
+    /// Whether the node serves its bricks, which it does neither at its start nor at its end.
+    fn is_serving(&self) -> bool {
+        self.bricks.upgrade().is_some_and(|bricks| bricks.is_on()) && self.state().is_ok()
     }
 
     /// A set as it is now; an error if its volume is gone.

@@ -44,6 +44,11 @@ impl Coverage {
         self.bricks.get_or_insert_with(|| bricks.iter().copied().collect()).retain(|brick| bricks.contains(brick));
     }
 
+    /// How long ago the comparison began, unless it continues an earlier one.
+    pub fn age(&self) -> Option<Duration> {
+        self.earlier.is_zero().then(|| self.begun.elapsed())
+    }
+
     fn worked(&self) -> Duration {
         self.earlier.saturating_add(self.begun.elapsed())
     }
@@ -76,7 +81,15 @@ impl Comparing {
         let is_recent = |it: &Position| !is_precheck || it.saved_ms.abs_diff(now_ms()) < PRECHECK_AGE_MAX_MS;
         let read = |reply| if let Reply::Position(saved) = reply { Some(saved.filter(is_recent)) } else { None };
         let (bricks, saved) = self.ask_in_sync(Ask::Load(run), read)?;
-        let Some(position) = resume(&bricks, saved) else { return Ok(()) };
+        let has_leftovers = saved.iter().any(Option::is_some);
+        let Some(position) = resume(&bricks, saved) else {
+            // They may be outdated, and the furthest position would win after the next interruption.
+            let (now, delete) = (self.now()?, self.session.question(Ask::Save(run, None))?);
+            if has_leftovers && self.session.ask(&now, &bricks, &delete).is_err() {
+                self.coverage.run = None;
+            }
+            return Ok(());
+        };
         let (gfid, piece) = position.place;
         tracing::info!(set = %self.report.set, %gfid, piece, "a comparison continues from its saved position");
         (self.coverage.start, self.coverage.bricks) = (position.place, Some(position.bricks));

@@ -1,17 +1,19 @@
 //! Sends the results of comparisons to the nodes of each set, which include them in the verdict on health.
 
 use super::{Asker, SetNow, place_of};
+use crate::brick::host::Host;
 use crate::manager::brick_orders::{self, BrickOrder};
 use anyhow::Context as _;
 use brickfs_common::cluster::heal_report::SetCompare;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::health::Cause;
-use brickfs_common::ids::{SetId, VolumeId};
+use brickfs_common::ids::VolumeId;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_records::findings::{self, Finding};
 use brickfs_volume::stripes::inquiry::{WITHOUT_FILE, missing_from};
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::io;
+use std::time::{Duration, Instant};
 
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,6 +38,20 @@ pub(super) fn differences(asker: &Asker, now: &SetNow, report: &SetCompare, is_e
     }
 }
 
+/// Tells the bricks that all their data was read and is equal, which ends the reports of damage from before `age`.
+pub(super) fn intact(asker: &Asker, now: &SetNow, age: Duration) {
+    let (volume, set) = (now.volume, now.set.id);
+    let begun = Instant::now();
+    for member in &now.set.members {
+        let age = age + begun.elapsed();
+        let order = BrickOrder::ClearReports { volume, set, age_ms: age.as_millis() as u64 };
+        // An older node refuses the order, and keeps its reports only until its restart.
+        if let Err(error) = send(asker, member, &order, |host| host.clear_reports(volume, set, age)) {
+            tracing::info!(node = member.node_name, %set, "a brick keeps its reports of damage, if it has any: {error:#}");
+        }
+    }
+}
+
 /// Publishes which sets lack parts of striped files. `faults` are the lines of the check.
 pub(super) fn missing_parts(asker: &Asker, map: &VolumeMap, faults: &[String]) {
     for set in map.live_sets() {
@@ -54,20 +70,29 @@ fn publish(asker: &Asker, volume: VolumeId, set: &SetMap, finding: &Finding) {
     if !asker.state().is_ok_and(|state| state.cluster_version >= CLUSTER_VERSION_0_3) {
         return;
     }
+    let order = BrickOrder::StoreFinding { volume, set: set.id, finding: finding.clone() };
     for member in &set.members {
-        if let Err(error) = send(asker, member, (volume, set.id), finding.clone()) {
+        if let Err(error) =
+            send(asker, member, &order, |host| findings::store(host.notes_dir(), volume, set.id, finding))
+        {
             tracing::warn!(node = member.node_name, set = %set.id, "cannot store the result of a comparison: {error:#}");
         }
     }
 }
 
-fn send(asker: &Asker, to: &MemberMap, (volume, set): (VolumeId, SetId), finding: Finding) -> anyhow::Result<()> {
+/// Gives an order to a brick's node. If that is this node, `here` carries it out.
+fn send(
+    asker: &Asker,
+    to: &MemberMap,
+    order: &BrickOrder,
+    here: impl FnOnce(&Host) -> io::Result<()>,
+) -> anyhow::Result<()> {
     let (node, bricks) = asker.node.upgrade().zip(asker.bricks.upgrade()).context("brickd is stopping")?;
     if to.node == node.id {
-        return Ok(findings::store(bricks.host().notes_dir(), volume, set, &finding)?);
+        return Ok(here(&bricks.host())?);
     }
     anyhow::ensure!(!node.peers.is_known_away(to.node), "it cannot be reached");
-    let json = serde_json::to_vec(&BrickOrder::StoreFinding { volume, set, finding })?;
+    let json = serde_json::to_vec(order)?;
     let sent = brick_orders::ask(node.peers.client(to.node), to.node_name.clone(), json, STORE_TIMEOUT);
     futures::executor::block_on(asker.runtime.spawn(sent))?.map(drop)
 }

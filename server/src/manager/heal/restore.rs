@@ -6,7 +6,9 @@ use super::compare::Comparing;
 use super::jobs::{IsWanted, Job, lock};
 use brickfs_common::cluster::heal_report::{HealAction, SetCompare};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
+use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_lifecycle::ways::AskRestore;
+use brickfs_records::findings::{self, Finding};
 use brickfs_set::replication::comparison::Purpose;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,6 +17,8 @@ use tokio::sync::oneshot;
 
 /// Most requests in one queue. Further ones fail.
 const QUEUED_MAX: usize = 256;
+/// The run of all comparisons after conflicts.
+const CONFLICT_RUN: u64 = u64::from_le_bytes(*b"conflict");
 
 /// A set, and whether all of it is compared. Single files have their own queue, because reads wait for them.
 type Queue = (VolumeId, SetId, bool);
@@ -68,6 +72,22 @@ pub fn on_request(asker: Asker) -> AskRestore {
     })
 }
 
+/// Makes sure that this node's finding asks for the comparison, as an earlier comparison may have cleared it. The finding
+/// makes it continue after a restart, and outdates the position of its predecessor.
+fn make_resumable(asker: &Asker, comparing: Comparing, volume: VolumeId, set: SetId) -> anyhow::Result<Comparing> {
+    let (host, now) = (asker.host()?, asker.set_now(volume, set)?);
+    let own = now.set.member_on(host.node()).filter(|own| now.set.in_sync.contains(&own.brick));
+    let can_publish = asker.state()?.cluster_version >= CLUSTER_VERSION_0_3;
+    let Some(own) = own.filter(|_| can_publish) else { return Ok(comparing) };
+    if !findings::awaits_comparison(host.notes_dir(), volume, &now.set)
+        && let Err(error) = findings::store(host.notes_dir(), volume, set, &Finding::conflict(&now.set, own.brick))
+    {
+        tracing::warn!(%volume, %set, "cannot record a comparison, so a restart would end it: {error}");
+        return Ok(comparing);
+    }
+    Ok(comparing.resumable(Purpose::Check, CONFLICT_RUN))
+}
+
 /// Takes all requests of a queue, or closes it if it is empty.
 fn take(queues: &Queues, queue: Queue) -> Option<Requests> {
     let mut all = lock(queues);
@@ -80,7 +100,7 @@ fn serve(asker: &Asker, queues: &Queues, queue: Queue) {
         let files: BTreeSet<Gfid> = requests.iter().filter_map(|(file, _)| *file).collect();
         let compare = || {
             let comparing = begin(asker.clone(), volume, set, Arc::new(|| true))?;
-            if is_whole_set { comparing.run() } else { comparing.run_on(&files) }
+            if is_whole_set { make_resumable(asker, comparing, volume, set)?.run() } else { comparing.run_on(&files) }
         };
         let is_equal = match catch_unwind(AssertUnwindSafe(compare)) {
             Ok(Ok(SetCompare { differences_count, healed_count, notes, .. })) => {

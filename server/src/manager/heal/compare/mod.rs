@@ -219,6 +219,11 @@ impl Comparing {
             &self.report,
             self.change.is_none() && !self.skips_data(),
         );
+        let has_read_all = self.change.is_none() && !self.mends.is_unattended;
+        let is_equal = self.report.notes.is_empty() && self.report.differences_count == self.report.healed_count;
+        if let Some(age) = self.coverage.age().filter(|_| has_read_all && is_equal) {
+            super::publish::intact(&self.asker, &self.now()?, age);
+        }
         Ok(self.report)
     }
 
