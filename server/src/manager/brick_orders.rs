@@ -173,6 +173,11 @@ pub enum BrickOrder {
         /// How long ago the comparison began. Later reports stay.
         age_ms: u64,
     },
+    /// End the interrupted replacements that have made a brick here. Answers whether there were any. Unknown to 0.5.0.
+    EndReplacements {
+        /// The brick's directory.
+        path: String,
+    },
     /// Answers the damaged ranges of a file. Since cluster version 7.
     ListDamage(FileOnBrick),
     /// Take the present contents of a damaged file as correct. Since cluster version 7.
@@ -248,6 +253,7 @@ impl BrickOrder {
             BrickOrder::ClearReports { volume, set, .. } => {
                 Some(format!("end of the reports of damage in set {set} of volume {volume}"))
             }
+            BrickOrder::EndReplacements { path } => Some(format!("end of interrupted replacements by {path}")),
             BrickOrder::Make { create, .. } => Some(format!("bricks of volume {}", create.name)),
             BrickOrder::MakeOne { replace, .. } => {
                 Some(format!("brick {} in the place of another one", replace.new.path))
@@ -317,6 +323,7 @@ impl Manager {
                 self.bricks.host().clear_reports(volume, set, Duration::from_millis(age_ms))?;
                 serde_json::to_vec(&())?
             }
+            BrickOrder::EndReplacements { path } => serde_json::to_vec(&replace::end_interrupted_here(self, &path)?)?,
             BrickOrder::NameCheck(order) => {
                 serde_json::to_vec(&name_check::replicas::answer(&self.bricks.host(), &order)?)?
             }

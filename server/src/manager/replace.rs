@@ -7,8 +7,8 @@
 //!            sets aside what the brick had there (`brickfs_store::renew`)
 //! ```
 //!
-//! What is refused is refused before a disk is touched. A record whose end nobody hears of is ended as that of a create. A
-//! disk that was made ready for a reset that never came is taken by the next one.
+//! What is refused is refused before a disk is touched. A record whose end nobody hears of is ended as that of a create, or by
+//! the next attempt. A disk that was made ready for a reset that never came is taken by the next one.
 
 use crate::manager::brick_orders::BrickOrder;
 use crate::manager::brick_path::{BrickPath, check_brick, check_brick_but, parse_brick};
@@ -72,9 +72,10 @@ pub(super) fn replace_brick(
     no_compare: bool,
 ) -> anyhow::Result<()> {
     let _creating = manager.creating.lock().unwrap_or_else(PoisonError::into_inner);
-    settle_record(manager, &id)?;
+    let new = parse_brick(new)?;
+    end_earlier_attempts(manager, &new)?;
     let state = manager.state()?;
-    let (volume, new) = (find_volume(&state, name)?, parse_brick(new)?);
+    let volume = find_volume(&state, name)?;
     let known = find(volume, &new);
     // The new brick gets the command's id, as a new volume does: by that a retry of this very command is known.
     let brick = BrickId(id);
@@ -110,7 +111,34 @@ pub(super) fn replace_brick(
         manager.check_sites(&state, name, force, &site)?;
         require_agreement(manager, volume, vec![found.set.id], Change::Copy(Some(found.member.brick)))?;
     }
-    make_and_commit(manager, &state, (id, command), replace, force)
+    // An earlier attempt may have been given up, and the cluster would repeat that answer for the same ID.
+    make_and_commit(manager, &state, (rand::random(), command), replace, force)
+}
+
+/// Has the new brick's node end the attempts that a crash has interrupted. Afterwards, the directory is either free again,
+/// or a brick in this node's cluster state.
+fn end_earlier_attempts(manager: &Manager, new: &BrickPath) -> anyhow::Result<()> {
+    let node = manager.state()?.node_by_name(&new.node).filter(|node| !manager.node.peers.is_known_away(*node));
+    let order = node.map(|node| (node, BrickOrder::EndReplacements { path: new.path.clone() }));
+    match manager.give::<bool>(order.into_iter().collect())?.pop() {
+        None | Some(Ok(false)) => {}
+        Some(Ok(true)) => manager.block_on({
+            let node = manager.node.clone();
+            async move { _ = node.read_index().await }
+        })?,
+        // An older node does not know the order. The check of the directory refuses whatever is left in it.
+        Some(Err(error)) => tracing::info!(brick = %new, "cannot look for an interrupted replacement: {error:#}"),
+    }
+    Ok(())
+}
+
+/// Carries out `BrickOrder::EndReplacements`.
+pub(super) fn end_interrupted_here(manager: &Manager, path: &str) -> anyhow::Result<bool> {
+    let is_replacement = |it: &PendingCreate| it.brick.is_some() && it.added.is_empty();
+    let mut pending = manager.records.pending()?;
+    pending.retain(|it| is_replacement(it) && it.bricks.iter().any(|brick| brick.path == Path::new(path)));
+    pending.iter().filter_map(|it| it.command).try_for_each(|id| settle_record(manager, &id))?;
+    Ok(!pending.is_empty())
 }
 
 /// Makes the new brick of a replacement, and commits the command that begins it. The caller holds `Manager::creating`.

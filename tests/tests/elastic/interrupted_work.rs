@@ -163,3 +163,25 @@ fn a_lost_and_found_that_cannot_be_read_counts_as_a_sign_of_a_repair() {
         eventually("the status shows the sign", PATIENCE, || has_problem(&pool, "names-unchecked").unwrap_or(false))
     });
 }
+
+#[test]
+fn replace_brick_accepts_the_directory_that_it_made_before_its_node_was_killed() {
+    case(&[Need::Root, Need::Fuse, Need::Loop, Need::Program("mkfs.ext4")], |case| {
+        let mut pool = start(case, 2, "echo data > image")?;
+        let disk = LoopFs::make(&pool.dir, "new-disk", Kind::Ext4, 128)?;
+        let (new, frozen) = (disk.path().join("brick"), disk.freeze()?);
+        let mut command = Command::new(program("brickctl")?);
+        command.arg("--socket").arg(pool.nodes.socket(1)).args(["-y", "volume", "replace-brick", VOLUME]);
+        command.args([&pool.bricks(0)[1], &brick_on(3, &new), "--force", "--no-compare"]);
+        let (replace, maker) = (std::thread::spawn(move || run(&mut command)), pool.nodes.process(3)?.pid());
+        eventually("node 3 makes the brick", PATIENCE, || waits_for_frozen(maker))?;
+        pool.nodes.kill(1)?;
+        drop(frozen);
+        eventually("the brick is made", PATIENCE, || new.join(".brickfs/format").exists())?;
+        pool.nodes.start(1)?;
+        // brickctl repeats its call by itself.
+        replace.join().ok().context("the command panicked")??.ok()?;
+        eventually("the new brick is filled", PATIENCE, || run_in(&new, "echo data | cmp - image").is_ok())?;
+        pool.nodes.kill(3)
+    });
+}
