@@ -43,6 +43,7 @@ impl Node {
     pub fn new(index: usize, scenario: &Scenario, clock: &Arc<Clock>, map: VersionedMap) -> Node {
         let clock = clock.clone();
         let disks = SharedDisks::new(index, scenario.seed, move || clock.now());
+        disks.lock().error_code = scenario.error_code;
         Node { index, disks, map: Mutex::new(map), has_slow_disk: false.into(), process: Mutex::default() }
     }
 

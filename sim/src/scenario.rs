@@ -1,6 +1,8 @@
 //! The shape of a volume and the kinds of faults in one history, drawn from its seed.
 
+use super::disk::BLOCK_ERRORS;
 use super::rng::Rng;
+use brickfs_common::errno::Errno;
 
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -59,8 +61,12 @@ pub struct Scenario {
     pub has_writeback: bool,
     /// How often the operator tries to replace a brick.
     pub replacements: usize,
+    /// See `Disks::error_code`.
+    pub error_code: Option<Errno>,
     /// Whether only the programs of `workload::light` run.
     pub is_light: bool,
+    /// Whether only the programs of `workload::listings` run.
+    pub has_bad_metadata: bool,
     /// A script causes all faults, and no message is late by chance.
     pub is_scripted: bool,
 }
@@ -93,7 +99,9 @@ impl Scenario {
             has_snapshots: rng.is_one_in(3),
             has_writeback: rng.is_one_in(2),
             replacements: if replicas > 1 { rng.pick(&[0, 0, 1, 2]) } else { 0 },
+            error_code: Some(rng.pick(&BLOCK_ERRORS)).filter(|_| !rng.is_one_in(5)),
             is_light: false,
+            has_bad_metadata: false,
             is_scripted: false,
         }
     }
@@ -114,6 +122,18 @@ impl Scenario {
             has_writeback: false,
             is_light: true,
             ..full
+        }
+    }
+
+    /// The history of a seed in which disks lose inodes and directory blocks.
+    pub fn bad_metadata(seed: u64) -> Scenario {
+        Scenario {
+            resizing: Resizing::None,
+            has_quotas: false,
+            has_snapshots: false,
+            has_writeback: false,
+            has_bad_metadata: true,
+            ..Scenario::of(seed)
         }
     }
 

@@ -84,6 +84,7 @@ pub fn volume(sets: usize, replicas: usize) -> Scenario {
         shares_device: false,
         segment_records: None,
         checkpoint_ticks: None,
+        error_code: None,
         is_scripted: true,
         ..Scenario::of(0)
     }

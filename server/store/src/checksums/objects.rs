@@ -72,8 +72,6 @@ pub fn read_direct(file: &File, pieces: &Range<u64>) -> Result<Bytes, Errno> {
         match fs::pread(file, &mut buffer[start + filled..start + length], offset + filled as u64).map_err(errno) {
             Ok(0) => break,
             Err(Errno::EINTR) => {}
-            // Direct I/O passes on the block layer's codes for a medium error and a failed integrity check.
-            Err(Errno::ENODATA | Errno(libc::EILSEQ)) => return Err(Errno::EIO),
             count => filled += count?,
         }
     }

@@ -9,8 +9,8 @@ use rustix::fs::{
     Timespec, Timestamps, Uid, XattrFlags,
 };
 pub use rustix::fs::{
-    chmod, fallocate, fchmod, fchown, fdatasync, fgetxattr, fremovexattr, fstatvfs, fsync, ftruncate, futimens,
-    lgetxattr, llistxattr, lremovexattr, mkdir, mkdirat, seek, syncfs, unlink, unlinkat,
+    chmod, fallocate, fchmod, fchown, fdatasync, fgetxattr, flistxattr, fremovexattr, fstatvfs, fsync, ftruncate,
+    futimens, lgetxattr, llistxattr, lremovexattr, mkdir, mkdirat, seek, syncfs, unlink, unlinkat,
 };
 use rustix::io::{Errno, Result};
 pub use rustix::io::{pread, pwrite};

@@ -5,27 +5,34 @@
 //!
 //! The calls have the names and the meanings of their manual pages. `whole_files` and `durable` build helpers on them.
 //! A path below an open brick always means the directory that was opened, see `anchors`.
+//! Whatever code a disk fails with, they return EIO (`errors`).
 
 pub mod anchors;
 mod durable;
+mod errors;
 mod linux;
 mod mount_identity;
 mod whole_files;
 mod xattr_at;
+mod xattrs;
 
 #[cfg(any(test, feature = "simulated"))]
 use crate::sim::disk;
 pub use durable::flush_file_system;
+use errors::checked;
+pub use errors::disk_error;
 use rustix::fs::{
     AtFlags, FallocateFlags, FileType, FsWord, Gid, Mode, OFlags, RenameFlags, SeekFrom, StatVfs, Timespec, Timestamps,
     Uid,
 };
 use rustix::io::Result;
 use rustix::path::Arg;
+use std::convert::identity;
 use std::os::fd::OwnedFd;
 pub use whole_files::{
     create_dir, create_dir_all, exists, read, read_dir, read_to_string, remove_file, rename, replace,
 };
+pub use xattrs::{fgetxattr, fremovexattr, getxattrat, lgetxattr, lremovexattr};
 
 /// An open file or directory.
 #[derive(Debug)]
@@ -97,51 +104,52 @@ pub type Entries = Box<dyn Iterator<Item = Result<Entry>> + Send + Sync>;
 
 /// Lists a directory that was just opened.
 pub fn entries(dir: File) -> Result<Entries> {
-    match dir {
+    let entries = match dir {
         File::Linux(dir) => linux::entries(dir),
         #[cfg(any(test, feature = "simulated"))]
         File::Simulated(dir) => dir.entries(),
-    }
+    };
+    Ok(Box::new(checked(entries)?.map(checked)))
 }
 
-/// Defines functions whose first argument is an open file, which selects the implementation.
+/// Defines functions whose first argument is an open file, which selects the implementation. Results pass through `$check`.
 macro_rules! file_calls {
-    ($($(#[$doc:meta])* fn $name:ident($file:ident $(, $arg:ident: $type:ty)*) -> $result:ty;)*) => {$(
+    ($check:ident; $($(#[$doc:meta])* fn $name:ident($file:ident $(, $arg:ident: $type:ty)*) -> $result:ty;)*) => {$(
         $(#[$doc])*
         #[allow(missing_docs)]
         pub fn $name($file: &File $(, $arg: $type)*) -> $result {
-            match $file {
+            $check(match $file {
                 File::Linux(fd) => linux::$name(fd $(, $arg)*),
                 #[cfg(any(test, feature = "simulated"))]
                 File::Simulated(fd) => fd.$name($($arg),*),
-            }
+            })
         }
     )*};
 }
 
 /// Defines functions whose first argument is an absolute path, which selects the implementation.
 macro_rules! path_calls {
-    ($(fn $name:ident(path $(, $arg:ident: $type:ty)*) -> $result:ty;)*) => {$(
+    ($check:ident; $(fn $name:ident(path $(, $arg:ident: $type:ty)*) -> $result:ty;)*) => {$(
         #[allow(missing_docs)]
         pub fn $name(path: impl Arg $(, $arg: $type)*) -> $result {
-            path.into_with_c_str(|path| {
+            $check(path.into_with_c_str(|path| {
                 #[cfg(any(test, feature = "simulated"))]
                 if let Some(path) = disk::SimulatedPath::of(path.to_bytes()) {
                     return path.$name($($arg),*);
                 }
                 anchors::follow_call(path, |path| linux::$name(path $(, $arg)*))
-            })
+            }))
         }
     )*};
 }
 
 file_calls! {
+    checked;
     fn openat(dir, path: impl Arg, flags: OFlags, mode: Mode) -> Result<File>;
     /// Opens without following a symbolic link or entering another file system.
     fn open_beneath(dir, path: impl Arg, flags: OFlags) -> Result<File>;
     fn statat(dir, path: impl Arg, flags: AtFlags) -> Result<Stat>;
     fn readlinkat(dir, path: impl Arg) -> Result<Vec<u8>>;
-    fn getxattrat(dir, entry: &[u8], name: &str, value: &mut [u8]) -> Result<usize>;
     fn mkdirat(dir, path: impl Arg, mode: Mode) -> Result<()>;
     /// Creates a regular file.
     fn mknodat(dir, path: impl Arg, mode: Mode) -> Result<()>;
@@ -150,8 +158,6 @@ file_calls! {
     fn renameat(dir, path: impl Arg, new_dir: &File, new_path: impl Arg) -> Result<()>;
     fn renameat_with(dir, path: impl Arg, new_dir: &File, new_path: impl Arg, flags: RenameFlags) -> Result<()>;
     fn unlinkat(dir, path: impl Arg, flags: AtFlags) -> Result<()>;
-    /// An absolute path of an entry, for calls without an `at` form. It is valid while the directory is open.
-    fn proc_path(dir, name: &[u8]) -> Vec<u8>;
 
     fn dup(file) -> Result<File>;
     /// Waits for an exclusive lock.
@@ -162,9 +168,8 @@ file_calls! {
     fn fchown(file, uid: Option<Uid>, gid: Option<Gid>) -> Result<()>;
     fn fchmod(file, mode: Mode) -> Result<()>;
     fn futimens(file, times: &Timestamps) -> Result<()>;
-    fn fgetxattr(file, name: impl Arg, value: &mut [u8]) -> Result<usize>;
+    fn flistxattr(file, names: &mut [u8]) -> Result<usize>;
     fn fsetxattr(file, name: impl Arg, value: &[u8]) -> Result<()>;
-    fn fremovexattr(file, name: impl Arg) -> Result<()>;
 
     fn pread(file, buffer: &mut [u8], offset: u64) -> Result<usize>;
     /// Reads into the spare capacity of a vector.
@@ -181,13 +186,19 @@ file_calls! {
     fn fdatasync(file) -> Result<()>;
     /// Can leave data in the disk's cache: use `flush_file_system`.
     fn syncfs(file) -> Result<()>;
-    fn start_writeback(file) -> ();
     fn finish_writeback(file) -> Result<()>;
     /// Drops the file's clean pages from the page cache.
     fn drop_cache(file) -> Result<()>;
 
     fn fstatfs(file) -> Result<StatFs>;
     fn fstatvfs(file) -> Result<StatVfs>;
+}
+
+file_calls! {
+    identity;
+    /// An absolute path of an entry, for calls without an `at` form. It is valid while the directory is open.
+    fn proc_path(dir, name: &[u8]) -> Vec<u8>;
+    fn start_writeback(file) -> ();
     /// A line that differs after a reboot, and after the file system was mounted again.
     fn this_mount(file) -> std::io::Result<String>;
     /// The release of the kernel that serves the file.
@@ -199,6 +210,7 @@ file_calls! {
 }
 
 path_calls! {
+    checked;
     fn open(path, flags: OFlags, mode: Mode) -> Result<File>;
     fn stat(path) -> Result<Stat>;
     fn lstat(path) -> Result<Stat>;
@@ -210,8 +222,26 @@ path_calls! {
     fn lchown(path, uid: Option<Uid>, gid: Option<Gid>) -> Result<()>;
     fn chmod(path, mode: Mode) -> Result<()>;
     fn lutimens(path, times: &Timestamps) -> Result<()>;
-    fn lgetxattr(path, name: impl Arg, value: &mut [u8]) -> Result<usize>;
     fn llistxattr(path, names: &mut [u8]) -> Result<usize>;
     fn lsetxattr(path, name: impl Arg, value: &[u8]) -> Result<()>;
-    fn lremovexattr(path, name: impl Arg) -> Result<()>;
+}
+
+/// The calls that `xattrs` wraps.
+mod unchecked {
+    #[cfg(any(test, feature = "simulated"))]
+    use super::disk;
+    use super::{Arg, File, Result, identity, linux};
+
+    file_calls! {
+        identity;
+        fn getxattrat(dir, entry: &[u8], name: &str, value: &mut [u8]) -> Result<usize>;
+        fn fgetxattr(file, name: impl Arg, value: &mut [u8]) -> Result<usize>;
+        fn fremovexattr(file, name: impl Arg) -> Result<()>;
+    }
+
+    path_calls! {
+        identity;
+        fn lgetxattr(path, name: impl Arg, value: &mut [u8]) -> Result<usize>;
+        fn lremovexattr(path, name: impl Arg) -> Result<()>;
+    }
 }

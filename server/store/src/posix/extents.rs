@@ -75,7 +75,7 @@ pub fn extents(file: &File, range: Range<u64>) -> Result<Option<Vec<Extent>>, Er
         // The range starts beyond the largest file of this file system.
         Err(Sys::FBIG | Sys::INVAL) => Ok(Some(Vec::new())),
         Err(Sys::OPNOTSUPP | Sys::NOTTY) => Ok(None),
-        Err(error) => Err(errno(error)),
+        Err(error) => Err(errno(fs::disk_error(error))),
     }
 }
 

@@ -33,6 +33,8 @@ pub enum Mistake {
     TrustsDataAfterCrash,
     /// A heal copies damaged bytes without looking at those of the receiver.
     HealOverwritesGoodCopy,
+    /// A listing leaves out the names whose inodes cannot be read.
+    ListingOmitsUnreadable,
 }
 
 thread_local! {

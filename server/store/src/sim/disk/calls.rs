@@ -52,7 +52,9 @@ fn copy_out(value: &[u8], buffer: &mut [u8]) -> Result<usize> {
 /// Names.
 impl Descriptor {
     fn at(&self, path: &[u8]) -> Result<Descriptor> {
-        Ok(Descriptor { inode: self.disks.lock().find(self.inode, path)?, ..self.clone() })
+        let mut disks = self.disks.lock();
+        disks.begin_read()?;
+        Ok(Descriptor { inode: disks.find(self.inode, path)?, ..self.clone() })
     }
 
     fn create(&self, path: &[u8], mode: u32) -> Result<Number> {
@@ -94,18 +96,20 @@ impl Descriptor {
     }
 
     pub fn entries(&self) -> Result<Entries> {
-        let inodes = &self.disks.lock().inodes;
+        let locked = self.disks.lock();
+        let (inodes, error) = (&locked.inodes, locked.error_or(Errno::UCLEAN));
         let entries = inodes[self.inode].entries.iter();
         let entries =
             entries.map(|(name, it)| Entry { name: name.clone(), inode: *it as u64, kind: inodes[*it].kind() });
         let is_readable = |entry: &Entry| !inodes[self.inode].unreadable_names.contains(&entry.name);
-        let entries = entries.map(|entry| Some(entry).filter(is_readable).ok_or(Errno::UCLEAN));
+        let entries = entries.map(|entry| Some(entry).filter(is_readable).ok_or(error));
         let disks = self.disks.clone();
         Ok(Box::new(Vec::from_iter(entries).into_iter().inspect(move |_| disks.lock().counts.entries += 1)))
     }
 
     pub fn readlinkat(&self, path: impl Arg) -> Result<Vec<u8>> {
-        let disks = self.disks.lock();
+        let mut disks = self.disks.lock();
+        disks.begin_read()?;
         let inode = &disks.inodes[disks.find(self.inode, &bytes(path)?)?];
         if inode.kind().is_symlink() { Ok(inode.target.clone()) } else { Err(Errno::INVAL) }
     }
@@ -233,7 +237,14 @@ impl Descriptor {
     }
 
     pub fn fgetxattr(&self, name: impl Arg, value: &mut [u8]) -> Result<usize> {
-        copy_out(self.disks.lock().inodes[self.inode].xattrs.get(&bytes(name)?).ok_or(Errno::NODATA)?, value)
+        let mut disks = self.disks.lock();
+        disks.begin_read()?;
+        copy_out(disks.xattrs(self.inode)?.get(&bytes(name)?).ok_or(Errno::NODATA)?, value)
+    }
+
+    pub fn flistxattr(&self, names: &mut [u8]) -> Result<usize> {
+        let disks = self.disks.lock();
+        copy_out(&Vec::from_iter(disks.xattrs(self.inode)?.keys().flat_map(|name| [name, &b"\0"[..]].concat())), names)
     }
 
     pub fn getxattrat(&self, entry: &[u8], name: &str, value: &mut [u8]) -> Result<usize> {
@@ -244,12 +255,13 @@ impl Descriptor {
 
     pub fn fsetxattr(&self, name: impl Arg, value: &[u8]) -> Result<()> {
         let (mut disks, name) = (self.disks.lock(), bytes(name)?);
+        disks.xattrs(self.inode)?;
         disks.begin(&self.process, self.inode, 0).map(|()| disks.set_xattr(self.inode, &name, Some(value)))
     }
 
     pub fn fremovexattr(&self, name: impl Arg) -> Result<()> {
         let (mut disks, name) = (self.disks.lock(), bytes(name)?);
-        disks.inodes[self.inode].xattrs.get(&name).ok_or(Errno::NODATA)?;
+        disks.xattrs(self.inode)?.get(&name).ok_or(Errno::NODATA)?;
         disks.begin(&self.process, self.inode, 0).map(|()| disks.set_xattr(self.inode, &name, None))
     }
 }
@@ -258,20 +270,21 @@ impl Descriptor {
 impl Descriptor {
     pub fn pread(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
         let mut disks = self.disks.lock();
+        disks.begin_read()?;
         let inode = &disks.inodes[self.inode];
         if disks.devices[&inode.device].failure == Some(Failure::AllReads) {
-            return Err(Errno::IO);
+            return Err(disks.error_or(Errno::IO));
         }
         if disks.devices[&inode.device].failure == Some(Failure::Reads) {
             let readable = buffer.len().min(PAGE_BYTES.saturating_sub(offset) as usize);
             return if readable == 0 {
-                Err(Errno::IO)
+                Err(disks.error_or(Errno::IO))
             } else {
                 Ok(inode.data.cached.read_into(&mut buffer[..readable], offset))
             };
         }
         if !inode.data.is_readable(offset, buffer.len()) {
-            return Err(Errno::IO);
+            return Err(disks.error_or(Errno::IO));
         }
         let count = inode.data.cached.read_into(buffer, offset);
         disks.counts.read_bytes += count as u64;
@@ -302,7 +315,9 @@ impl Descriptor {
     }
 
     pub fn seek(&self, to: SeekFrom) -> Result<u64> {
-        let content = &self.disks.lock().inodes[self.inode].data.cached;
+        let mut disks = self.disks.lock();
+        disks.begin_read()?;
+        let content = &disks.inodes[self.inode].data.cached;
         match to {
             SeekFrom::Start(offset) => Ok(offset),
             SeekFrom::Data(offset) => content.next_data(offset).ok_or(Errno::NXIO),
@@ -488,8 +503,7 @@ impl SimulatedPath<'_> {
     }
 
     pub fn llistxattr(&self, names: &mut [u8]) -> Result<usize> {
-        let (inode, disks) = (self.0.at(self.1)?.inode, self.0.disks.lock());
-        copy_out(&Vec::from_iter(disks.inodes[inode].xattrs.keys().flat_map(|name| [name, &b"\0"[..]].concat())), names)
+        self.0.at(self.1)?.flistxattr(names)
     }
 
     pub fn lsetxattr(&self, name: impl Arg, value: &[u8]) -> Result<()> {

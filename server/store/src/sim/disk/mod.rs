@@ -52,7 +52,21 @@ pub fn brick_path(node: usize, set: usize) -> PathBuf {
     format!("{PREFIX}{node}/set{set}").into()
 }
 
-/// The calls that a failing device answers with EIO.
+/// The codes with which Linux's block layer fails a request (`blk_errors`), apart from those that describe the request itself.
+pub const BLOCK_ERRORS: [Errno; 10] = [
+    Errno::EIO,
+    Errno::ENODATA,
+    Errno::ETIMEDOUT,
+    Errno(libc::EILSEQ),
+    Errno(libc::EREMOTEIO),
+    Errno(libc::ENOLINK),
+    Errno(libc::EBADE),
+    Errno(libc::ETIME),
+    Errno(libc::EREMCHG),
+    Errno(libc::ETOOMANYREFS),
+];
+
+/// The calls that a failing device answers with an error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// Syncs. As in Linux, their pages stay in the cache, and no later sync writes them.
@@ -109,6 +123,10 @@ pub struct Disks {
     pub corrupted: Vec<(Gfid, u64)>,
     /// Reads that must not wait for the disk find nothing in the page cache.
     pub has_cold_cache: bool,
+    /// The code of every disk error. Without one, damaged metadata gives EUCLEAN and everything else EIO.
+    pub error_code: Option<Errno>,
+    /// After so many more calls that read, the next one fails once.
+    pub reads_before_error: Option<usize>,
     /// What the node has asked of its disks.
     pub counts: Counts,
 }
@@ -147,6 +165,8 @@ impl SharedDisks {
             rng,
             corrupted,
             has_cold_cache,
+            error_code: None,
+            reads_before_error: None,
             counts,
         };
         disks.add_root(SYSTEM_DEVICE);
@@ -235,6 +255,36 @@ impl Disks {
     pub fn damage_entry(&mut self, set: SetId, path: &str) {
         let (dir, name) = self.locate(self.bricks[&set].root, path.as_bytes()).expect("the path exists");
         self.inodes[dir].unreadable_names.push(name.to_vec());
+    }
+
+    /// Damages the block that holds the extended attributes of the inode at such a path.
+    pub fn damage_xattrs(&mut self, set: SetId, path: &str) {
+        let number = self.find(self.bricks[&set].root, path.as_bytes()).expect("the path exists");
+        self.inodes[number].has_unreadable_xattrs = true;
+    }
+
+    /// Whether such a path exists and can be reached.
+    pub fn has_path(&self, set: SetId, path: &str) -> bool {
+        self.bricks.get(&set).is_some_and(|brick| self.find(brick.root, path.as_bytes()).is_ok())
+    }
+
+    /// Makes all damaged metadata readable again, as after an error that came from a cable.
+    pub fn repair_metadata(&mut self) {
+        for inode in &mut self.inodes {
+            (inode.is_unreadable, inode.has_unreadable_xattrs) = (false, false);
+            inode.unreadable_names.clear();
+        }
+    }
+
+    /// Counts a call that reads, see `reads_before_error`.
+    fn begin_read(&mut self) -> rustix::io::Result<()> {
+        let left = self.reads_before_error;
+        self.reads_before_error = left.and_then(|left| left.checked_sub(1));
+        if left == Some(0) { Err(self.error_or(rustix::io::Errno::IO)) } else { Ok(()) }
+    }
+
+    fn error_or(&self, usual: rustix::io::Errno) -> rustix::io::Errno {
+        self.error_code.map_or(usual, |code| rustix::io::Errno::from_raw_os_error(code.0))
     }
 
     /// Mounts an empty directory of a device at the path of a set's brick.

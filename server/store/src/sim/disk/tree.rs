@@ -49,6 +49,8 @@ pub struct Inode {
     pub lookup_error: Option<Errno>,
     /// The inode is damaged: its names are listed, but no call gets past them.
     pub is_unreadable: bool,
+    /// Its extended attributes can be neither read nor listed.
+    pub has_unreadable_xattrs: bool,
     /// The entries of a directory that are in a damaged block.
     pub unreadable_names: Vec<Vec<u8>>,
 }
@@ -87,7 +89,7 @@ impl Disks {
         path.split(|byte| *byte == b'/').try_fold(dir, |dir, name| match name {
             _ if !self.inodes[dir].kind().is_dir() => Err(Errno::NOTDIR),
             b"." => Ok(dir),
-            _ if self.is_unreadable((dir, name)) => Err(Errno::UCLEAN),
+            _ if self.is_unreadable((dir, name)) => Err(self.error_or(Errno::UCLEAN)),
             _ => self.inodes[dir].entries.get(name).copied().ok_or(Errno::NOENT),
         })
     }
@@ -98,6 +100,12 @@ impl Disks {
             || dir.entries.get(name).is_some_and(|it| self.inodes[*it].is_unreadable)
     }
 
+    /// The extended attributes of an inode.
+    pub(super) fn xattrs(&self, inode: Number) -> Result<&BTreeMap<Vec<u8>, Vec<u8>>> {
+        let inode = &self.inodes[inode];
+        if inode.has_unreadable_xattrs { Err(self.error_or(Errno::UCLEAN)) } else { Ok(&inode.xattrs) }
+    }
+
     /// Resolves all but the last name of a path.
     pub(super) fn locate<'a>(&self, dir: Number, path: &'a [u8]) -> Result<Link<'a>> {
         let (dir, name) = match path.iter().rposition(|byte| *byte == b'/') {
@@ -106,7 +114,7 @@ impl Disks {
         };
         self.find(dir, b".")?;
         if self.is_unreadable((dir, name)) {
-            return Err(Errno::UCLEAN);
+            return Err(self.error_or(Errno::UCLEAN));
         }
         if self.inodes[dir].attrs.links == 0 || name.is_empty() { Err(Errno::NOENT) } else { Ok((dir, name)) }
     }
@@ -133,7 +141,7 @@ impl Disks {
             self.fail(device, Some(left.checked_sub(1).map_or(Failure::Changes, Failure::ChangesAfter)));
         }
         if process.call().is_err() || self.devices[&device].failure == Some(Failure::Changes) {
-            return Err(Errno::IO);
+            return Err(self.error_or(Errno::IO));
         }
         if pages > 0 && pages > self.free_pages(device) { Err(Errno::NOSPC) } else { Ok(()) }
     }
@@ -267,7 +275,7 @@ impl Disks {
 
     pub(super) fn change_data(&mut self, process: &Process, inode: Number, change: Change) -> Result<()> {
         if self.inodes[inode].data.needs_bad_page(&change) {
-            return Err(Errno::IO);
+            return Err(self.error_or(Errno::IO));
         }
         if let (Some(log), Change::Write(..)) = (self.inodes[inode].log, &change) {
             // A segment is preallocated, so its writes do not depend on the journal.
@@ -289,6 +297,6 @@ impl Disks {
         for file in segments.into_iter().flatten().chain([inode]) {
             if fails { self.inodes[file].data.fail_sync() } else { self.inodes[file].data.sync() }
         }
-        if fails { Err(Errno::IO) } else { Ok(()) }
+        if fails { Err(self.error_or(Errno::IO)) } else { Ok(()) }
     }
 }
