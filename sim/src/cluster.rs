@@ -56,6 +56,8 @@ pub enum Event {
     Restore,
     /// A mount with `-o writeback` has answered a change that the servers did not have yet.
     QueuedChange,
+    /// A disk has lost an inode, a directory block or a block of extended attributes. Only `workload::listings` does that.
+    BadMetadata,
 }
 
 impl Event {

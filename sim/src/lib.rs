@@ -86,6 +86,9 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<
     if cluster.scenario.is_light {
         return workload::light::play(cluster, clients).await.unwrap_or_else(|finding| cluster.fail(finding));
     }
+    if cluster.scenario.has_bad_metadata {
+        return workload::listings::play(cluster, clients).await.unwrap_or_else(|finding| cluster.fail(finding));
+    }
     let Some(workload) = Workload::set_up(cluster, clients).await else { return };
     let node = cluster.below(cluster.nodes.len());
     let coherent =

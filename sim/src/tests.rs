@@ -7,6 +7,7 @@ use super::mistakes::Mistake;
 use super::oracle::damage::{DAMAGE_IS_READ, LAST_COPY_IS_DESTROYED};
 use super::run;
 use super::scenario::{Fault, Scenario};
+use super::workload::listings::NAME_IS_MISSING;
 use brickfs_client::mistakes::Mistake as ClientMistake;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,12 +18,12 @@ use tracing_subscriber::fmt::time::FormatTime;
 
 /// The seeds of an ordinary test run.
 const SEEDS: u64 = 60;
-/// The same for light histories.
+/// The same for each of the lighter kinds of history.
 const LIGHT_SEEDS: u64 = 60;
 /// The seeds among which a planted mistake must be found. The search ends at the first that finds it.
 const SEARCHED_SEEDS: u64 = 1200;
 
-/// A kind of history: `Scenario::of` or `Scenario::light`.
+/// A kind of history: `Scenario::of`, `Scenario::light` or `Scenario::bad_metadata`.
 type Kind = fn(u64) -> Scenario;
 
 fn env_number(key: &str) -> Option<u64> {
@@ -30,7 +31,11 @@ fn env_number(key: &str) -> Option<u64> {
 }
 
 fn describe(scenario: &Scenario, report: &Report) -> String {
-    let test = if scenario.is_light { "overlapping_damage" } else { "every_seed" };
+    let test = match scenario {
+        Scenario { is_light: true, .. } => "overlapping_damage",
+        Scenario { has_bad_metadata: true, .. } => "bad_metadata",
+        _ => "every_seed",
+    };
     let replay = format!("BRICKFS_SIM_SEED={} cargo test -p brickfs-sim {test} -- --nocapture", scenario.seed);
     format!("{scenario:?}\n{}\nreplay: {replay}\n", report.findings.join("\n"))
 }
@@ -81,6 +86,12 @@ fn overlapping_damage_is_not_served_and_spares_the_last_good_copy() {
     check_seeds(Scenario::light, LIGHT_SEEDS, &events);
 }
 
+#[test] // PROTOCOL 34
+fn bad_metadata_never_hides_a_name() {
+    use Event::{BadMetadata, Failover, Heal, PowerLoss, Replacement};
+    check_seeds(Scenario::bad_metadata, LIGHT_SEEDS, &[BadMetadata, Failover, Heal, PowerLoss, Replacement]);
+}
+
 /// Requires that the seeds pass, and that each of the events occurs in some of them.
 fn check_seeds(kind: Kind, usual_count: u64, events: &[Event]) {
     if let Some(seed) = env_number("BRICKFS_SIM_SEED") {
@@ -107,7 +118,7 @@ fn check_seeds(kind: Kind, usual_count: u64, events: &[Event]) {
 #[test]
 fn a_seed_always_gives_the_same_history() {
     for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(4) {
-        for scenario in [Scenario::of(seed), Scenario::light(seed)] {
+        for scenario in [Scenario::of(seed), Scenario::light(seed), Scenario::bad_metadata(seed)] {
             assert_eq!(run(scenario.clone()), run(scenario.clone()), "{scenario:?}");
         }
     }
@@ -248,4 +259,10 @@ fn a_transaction_that_recalls_no_lease_is_found() {
 #[test]
 fn a_set_that_resumes_during_the_cut_of_a_snapshot_is_found() {
     assert_found(Mistake::ResumesEarly, 12, "which are no prefix");
+}
+
+#[test]
+fn a_listing_that_omits_unreadable_names_is_found() {
+    let run_with_bug = |scenario| Mistake::ListingOmitsUnreadable.during(|| run(scenario));
+    assert_shown(Scenario::bad_metadata, 0, 0..SEARCHED_SEEDS, run_with_bug, NAME_IS_MISSING);
 }

@@ -150,34 +150,42 @@ fn read_for_update(dot: &Path) -> anyhow::Result<(FormatFile, File)> {
     Ok((serde_json::from_slice(&fs::read(dot.join("format"))?)?, lock))
 }
 
-/// Whether the brick's format allows compact metadata. The full form is valid on every brick, so any doubt means no.
-pub fn has_compact_meta(brick_dir: &Path) -> bool {
-    has_feature(brick_dir, COMPACT_META)
+/// What a brick's format file says about the forms that the brick may use.
+#[derive(Clone, Copy, Default)]
+pub struct Features {
+    /// It allows compact metadata.
+    pub has_compact_meta: bool,
+    /// `note_cluster_7` has marked the brick.
+    pub has_cluster_7: bool,
+    /// `note_cluster_8` has marked it.
+    pub has_cluster_8: bool,
+    /// `note_cluster_9` has marked it.
+    pub has_cluster_9: bool,
+    /// It belongs to a striped volume.
+    pub has_stripes: bool,
 }
 
-/// Whether `note_cluster_7` has marked the brick.
-pub fn has_cluster_7(brick_dir: &Path) -> bool {
-    has_feature(brick_dir, CLUSTER_7)
+impl Features {
+    /// Reads the features. A directory that has no format file yet has none.
+    pub fn read(brick_dir: &Path) -> std::io::Result<Features> {
+        let file: FormatFile = match fs::read(brick_dir.join(DOT_DIR).join("format")) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Features::default()),
+            text => serde_json::from_slice(&text?)?,
+        };
+        let has = |feature: &str| file.features.iter().any(|name| name == feature);
+        Ok(Features {
+            has_compact_meta: has(COMPACT_META),
+            has_cluster_7: has(CLUSTER_7),
+            has_cluster_8: has(CLUSTER_8),
+            has_cluster_9: has(CLUSTER_9),
+            has_stripes: has(STRIPES),
+        })
+    }
 }
 
-/// Whether `note_cluster_8` has marked the brick.
-pub fn has_cluster_8(brick_dir: &Path) -> bool {
-    has_feature(brick_dir, CLUSTER_8)
-}
-
-/// Whether `note_cluster_9` has marked the brick.
+/// Whether the format file can be read, and `note_cluster_9` has marked it.
 pub fn has_cluster_9(brick_dir: &Path) -> bool {
-    has_feature(brick_dir, CLUSTER_9)
-}
-
-/// Whether the brick belongs to a striped volume.
-pub fn has_stripes(brick_dir: &Path) -> bool {
-    has_feature(brick_dir, STRIPES)
-}
-
-fn has_feature(brick_dir: &Path, feature: &str) -> bool {
-    let text = fs::read(brick_dir.join(DOT_DIR).join("format")).unwrap_or_default();
-    serde_json::from_slice::<FormatFile>(&text).is_ok_and(|file| file.features.iter().any(|name| name == feature))
+    Features::read(brick_dir).is_ok_and(|features| features.has_cluster_9)
 }
 
 /// Makes `brick_dir`, an empty directory, a brick.

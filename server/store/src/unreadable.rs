@@ -7,15 +7,23 @@ use crate::walker::Detours;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::stripes::with_piece;
 use brickfs_replication::key::Key;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_128;
 
 /// Whether damaged metadata can cause this error. Only `BrickStore::check_disk` tells that from a failed disk.
 pub fn is_damage(error: Errno) -> bool {
     // A directory without a record gives ENODATA, and a stub in a directory's place gives ENOTDIR.
     matches!(error.0, libc::EIO | libc::EUCLEAN | libc::EBADMSG | libc::ENODATA | libc::ENOTDIR)
+}
+
+/// The gfid that stands for a name whose object is unknown.
+pub fn gfid_for_name(parent: &Gfid, name: &[u8]) -> Gfid {
+    with_piece(Gfid(xxh3_128(&[&parent.0[..], name].concat()).to_be_bytes()), 0)
 }
 
 /// What a brick may lack because it, or the source of its heal, could not list a directory in `.brickfs`.
@@ -68,6 +76,10 @@ pub trait UnreadableStore {
     fn is_unreadable(&mut self, key: &Key) -> bool;
     /// Whether a key is the name of a file that BrickFS has not created.
     fn is_foreign(&mut self, key: &Key) -> bool;
+    /// The names in a directory that may be directories, as far as it tells without their inodes.
+    fn subdirectory_names(&mut self, dir: &Gfid) -> Result<BTreeSet<Vec<u8>>, Errno>;
+    /// Takes the error of a directory's listing.
+    fn note_directory_error(&mut self, dir: &Gfid, error: Errno);
     /// As `HealStore::read_key`, except that what a stand-in lacks does not count as deleted.
     fn read_for_heal(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno>;
     /// The best state that can be sent for an unreadable key. A name may lead to one of the `unsent` objects.

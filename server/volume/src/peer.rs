@@ -196,7 +196,12 @@ impl Volume {
                 let context = state.peer_context();
                 match state.set(to) {
                     Ok(set) => match serve_for(self.author, set, &context, call) {
-                        Answer::Now(Err(Stop::Failed(error))) => Answer::Now(Err(set.judge_error(error))),
+                        Answer::Now(Err(Stop::Failed(error))) => Answer::Now(Err(match call {
+                            PeerCall::Look { .. } | PeerCall::Confirm { .. } | PeerCall::GetAttr { .. } => {
+                                set.judge_read_error(error)
+                            }
+                            _ => set.judge_error(error),
+                        })),
                         answer => answer,
                     },
                     Err(error) => Answer::Now(Err(error)),

@@ -2,6 +2,7 @@
 //! script causes the decisive faults itself. Where a script asserts nothing, the oracle detects the bug.
 
 mod durable_reports;
+mod block_errors;
 mod heal_costs;
 mod heals;
 mod job_errors;

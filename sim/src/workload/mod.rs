@@ -12,6 +12,7 @@
 //! | `sequence` | write numbers across sets while snapshots are taken | a snapshot holds a prefix |
 //! | `cached` | read and change data and names through caching mounts | no mount is stale beyond its timeout |
 //! | `journal` | write, create and sync through those mounts | a sync or a close succeeds only with its data |
+//! | `listings` | list a tree whose metadata disks lose | a listing is complete or fails; no name looks deleted |
 //! | `unpacker` | build and remove trees with `-o writeback` | queued changes are seen, synced, and harm nobody |
 
 mod appends;
@@ -20,6 +21,7 @@ mod file;
 mod floor;
 mod journal;
 pub mod light;
+pub mod listings;
 mod old_trees;
 mod private_names;
 mod registers;

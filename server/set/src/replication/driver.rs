@@ -124,6 +124,7 @@ fn drive_all(shard: &impl Shard, input: impl Fn(&mut SetEngine)) {
 pub fn tick(shard: &impl Shard) {
     let index_bytes = change_index_bytes(&shard.lock().map().options);
     drive_all(shard, |engine| {
+        super::unreadable::tick_single(engine);
         let (has_failed, Some(replica)) = (engine.has_failed(), engine.replica_mut()) else { return };
         replica.member.set_index_limits(replica.stored.limits(index_bytes));
         replica.tick();

@@ -3,7 +3,7 @@
 //! | Who meets the damage | Reaction |
 //! |---|---|
 //! | the source of a heal | It hands its role to another in-sync replica, once. Otherwise it sends stand-ins (`brickfs_store::unreadable`). |
-//! | a primary | It hands its role to a replica that may be able to serve or delete the object. |
+//! | a primary | It hands its role to a replica that may be able to serve or delete the object. Reads wait for that. |
 //! | a replica that must resend a write, or load its transactions to lead | It leaves, and is then healed like any other. |
 //! | a backup, in an effect | It leaves as a replica that differs, and its heal replaces the object. |
 //!
@@ -11,14 +11,16 @@
 
 use super::heal::{self, HEAL_BYTES_MAX, Heal};
 use super::{Replica, conflicts};
-use crate::SetEngine;
+use crate::{SetEngine, Stop};
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::Gfid;
 use brickfs_records::effect::Step;
 use brickfs_replication::key::Key;
-use brickfs_store::unreadable::{Gap, is_damage};
+use brickfs_store::unreadable::{Gap, UnreadableStore, is_damage};
 use bytes::Bytes;
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// The step has not failed, but has to be asked for again.
 pub(super) const LATER: Errno = Errno(libc::EAGAIN);
@@ -29,6 +31,8 @@ const UNSENT_MAX: usize = 256;
 const REFRESH_MS: u64 = 1_000;
 /// The next primary may have the same damage, and then hands the role back.
 const HAND_OVER_PAUSE_MS: u64 = 30_000;
+/// For so long after it has asked for a successor, a primary has failed reads retried.
+const HAND_OVER_WAIT_MS: u64 = 5_000;
 /// A comparison takes replicas out of sync itself, so their return must not cause the next one at once.
 const COMPARE_PAUSE_MS: u64 = 600_000;
 
@@ -38,12 +42,16 @@ pub(super) struct State {
     paths: Vec<String>,
     gaps: Vec<Gap>,
     refresh_at_ms: u64,
+    /// Takes its place on a single brick, which has no replica's clock.
+    refreshed_at: Option<Instant>,
     /// The epoch in which it has asked another replica to be the source of a heal.
     yielded_in: Option<u64>,
     wants_successor: bool,
     /// See `step_out`.
     is_stepping_out: bool,
     hand_over_at_ms: u64,
+    /// The epoch and the time at which it has last asked for a successor.
+    handed_over: Option<(u64, u64)>,
     wants_comparison: bool,
     /// A replica that was absent may bring a good copy back.
     awaits_replica: bool,
@@ -150,6 +158,45 @@ pub(crate) fn check_steps(engine: &mut SetEngine, steps: &[Step]) -> Result<(), 
     })
 }
 
+impl State {
+    fn refresh_status(&mut self, store: &mut (impl UnreadableStore + ?Sized)) {
+        self.gaps = store.gaps();
+        match store.unreadable_paths(SHOWN_MAX + 1) {
+            Ok(paths) => self.paths = paths,
+            Err(error) if is_damage(error) && self.paths.is_empty() => self.paths.push(".brickfs/stand-ins".to_owned()),
+            Err(_) => {}
+        }
+    }
+}
+
+/// `tick` for a brick without replicas, which can only report its damage.
+pub(super) fn tick_single(engine: &mut SetEngine) {
+    let is_single = engine.replica().is_none() && !engine.has_failed();
+    let state = &mut engine.replication.unreadable;
+    if is_single && state.refreshed_at.is_none_or(|at| at.elapsed() >= Duration::from_millis(REFRESH_MS)) {
+        state.refreshed_at = Some(Instant::now());
+        state.refresh_status(&mut *engine.store);
+    }
+}
+
+impl SetEngine {
+    /// Whether this primary has met unreadable metadata, and has just asked another replica to take over. A read that has
+    /// failed here should then be retried.
+    pub fn awaits_intact_successor(&mut self) -> bool {
+        tick(self);
+        let asked = self.replication.unreadable.handed_over.zip(self.replica());
+        asked.is_some_and(|((epoch, at_ms), it)| epoch == self.epoch() && it.now_ms() < at_ms + HAND_OVER_WAIT_MS)
+    }
+
+    /// `judge_error` for a call that changes nothing.
+    pub fn judge_read_error(&mut self, error: Errno) -> Stop {
+        match self.judge_error(error) {
+            Stop::Failed(error) if error.is_of_disk() && self.awaits_intact_successor() => Stop::UNAVAILABLE,
+            stop => stop,
+        }
+    }
+}
+
 /// Refreshes the status, and asks for a successor or a comparison when one is due.
 pub(super) fn tick(engine: &mut SetEngine) {
     let (has_failed, store, state) = (engine.has_failed(), &mut engine.store, &mut engine.replication.unreadable);
@@ -160,14 +207,11 @@ pub(super) fn tick(engine: &mut SetEngine) {
     }
     if now_ms >= state.refresh_at_ms || (news.may_differ && state.paths.is_empty()) {
         state.refresh_at_ms = now_ms + REFRESH_MS;
-        state.gaps = store.gaps();
-        if let Ok(paths) = store.unreadable_paths(SHOWN_MAX + 1) {
-            state.paths = paths;
-        }
+        state.refresh_status(&mut **store);
     }
     state.wants_successor = replica.is_primary() && (state.wants_successor || news.has_met_damage);
     if state.wants_successor && map.catching_up.is_empty() && now_ms >= state.hand_over_at_ms && hand_over(replica) {
-        state.hand_over_at_ms = now_ms + HAND_OVER_PAUSE_MS;
+        (state.hand_over_at_ms, state.handed_over) = (now_ms + HAND_OVER_PAUSE_MS, Some((map.epoch, now_ms)));
     }
     state.wants_comparison |= news.may_differ;
     state.awaits_replica = !state.paths.is_empty() && (state.awaits_replica || !map.is_whole());

@@ -203,13 +203,9 @@ impl BrickStore for PosixStore {
     }
 
     fn entry(&mut self, parent: &Gfid, name: &[u8]) -> Result<Option<Meta>, Errno> {
-        let dir = match self.dir(parent) {
-            Ok(dir) => dir,
-            Err(Errno::ENOENT) => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        let Some(dir) = self.dir_if_here(parent)? else { return Ok(None) };
         let found = read_meta(|bytes| fs::getxattrat(&dir, name, META_XATTR, bytes));
-        register::note_lookup(self, (&dir, parent, name), &found);
+        register::note_lookup(self, (parent, name), &found);
         let meta = match found {
             Ok(meta) => meta,
             Err(ReadError::Errno(error)) => return Err(error),
@@ -220,7 +216,9 @@ impl BrickStore for PosixStore {
             }
         };
         if let Some(meta) = &meta {
-            self.heal_dir_handle(meta, parent, name)?;
+            if let Err(error) = self.heal_dir_handle(meta, parent, name) {
+                return register::note_object(self, &meta.gfid, Err(error));
+            }
             self.metas.put(meta.gfid, meta.clone());
         }
         self.seen.put(parent, name, meta.as_ref().map(|meta| meta.gfid));
@@ -238,19 +236,8 @@ impl BrickStore for PosixStore {
         if let Some(meta) = self.metas.get(gfid) {
             return Ok(meta.clone());
         }
-        let path = proc_path(&self.handles, handle_path(gfid).as_bytes());
-        let file = if *gfid == Gfid::ROOT { None } else { self.read_meta_of(gfid, &path)? };
-        let meta = match file {
-            Some(meta) => meta,
-            None => match self.dir(gfid) {
-                Ok(dir) => read_meta_of_dir(&dir)?,
-                Err(Errno::ENOENT) => {
-                    let path = parts::orphan_path(self, gfid);
-                    self.read_meta_of(gfid, &path)?.ok_or(Errno::ESTALE)?
-                }
-                Err(error) => return Err(error),
-            },
-        };
+        let read = read_record(self, gfid);
+        let meta = register::note_object(self, gfid, read)?;
         self.metas.put(*gfid, meta.clone());
         Ok(meta)
     }
@@ -261,7 +248,8 @@ impl BrickStore for PosixStore {
 
     fn attr(&mut self, gfid: &Gfid) -> Result<Attr, Errno> {
         let meta = self.meta(gfid)?;
-        let mut stat = self.stat_raw(gfid, &meta)?;
+        let stat = self.stat_raw(gfid, &meta);
+        let mut stat = register::note_object(self, gfid, stat)?;
         if meta.kind == Kind::File {
             tracked::correct_stat(&self.checksums, gfid, &mut stat);
         }
@@ -282,11 +270,7 @@ impl BrickStore for PosixStore {
     }
 
     fn has_dir(&mut self, gfid: &Gfid) -> Result<bool, Errno> {
-        match self.dir(gfid) {
-            Ok(_) => Ok(true),
-            Err(Errno::ENOENT) => Ok(false),
-            Err(error) => Err(error),
-        }
+        Ok(self.dir_if_here(gfid)?.is_some())
     }
 
     fn dir_place(&self, gfid: &Gfid) -> Result<Option<(Gfid, Vec<u8>)>, Errno> {
@@ -397,6 +381,23 @@ impl BrickStore for PosixStore {
             crate::sim::disk::note_damage(&self.root, self.set, &line);
             self.damage.push(line);
         }
+    }
+}
+
+/// An object's record from the disk.
+fn read_record(store: &mut PosixStore, gfid: &Gfid) -> Result<Meta, Errno> {
+    let path = proc_path(&store.handles, handle_path(gfid).as_bytes());
+    let file = if *gfid == Gfid::ROOT { None } else { store.read_meta_of(gfid, &path)? };
+    match file {
+        Some(meta) => Ok(meta),
+        None => match store.dir(gfid) {
+            Ok(dir) => read_meta_of_dir(&dir),
+            Err(Errno::ENOENT) => {
+                let path = parts::orphan_path(store, gfid);
+                store.read_meta_of(gfid, &path)?.ok_or(Errno::ESTALE)
+            }
+            Err(error) => Err(error),
+        },
     }
 }
 

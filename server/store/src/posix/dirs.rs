@@ -1,6 +1,7 @@
 //! Directories by their gfids: how they are found and opened, and handles that a crash has left behind.
 
 use super::apply::unless;
+use super::copies::unreadable::register;
 use super::records::{dir_handle_text, read_dir_handle};
 use super::{PosixStore, dir_handle_path, errno, open_dir, own_names};
 use crate::fs::{self, File};
@@ -65,6 +66,14 @@ impl PosixStore {
             self.dirs.put(gfid, fd.clone());
         }
         Ok(fd)
+    }
+
+    /// The same with `None` for a directory that this brick lacks. An unreadable one is reported.
+    pub(super) fn dir_if_here(&mut self, gfid: &Gfid) -> Result<Option<Arc<File>>, Errno> {
+        match self.dir(gfid) {
+            Err(Errno::ENOENT) => Ok(None),
+            opened => register::note_object(self, gfid, opened).map(Some),
+        }
     }
 
     /// A directory of ours or of the volume as the physical parent of an entry.

@@ -68,8 +68,8 @@ pub(crate) use dirs::limbo_gfid;
 use super::fs::proc_path;
 use super::{BrickStore, NameReader, checksums};
 use crate::aside::Aside;
-use crate::format::{DOT_DIR, has_cluster_7, has_cluster_8, has_cluster_9, has_compact_meta, has_stripes};
 use crate::fs::anchors::Anchor;
+use crate::format::{DOT_DIR, Features};
 use crate::fs::{self, File};
 use crate::gfids::GfidSource;
 use crate::log::EffectLog;
@@ -247,7 +247,7 @@ impl PosixStore {
         let dot = Arc::new(open_dir(&root, DOT_DIR.as_bytes())?);
         let btrfs = btrfs_space::BtrfsSpace::open(path, &root)?;
         let ballast = ballast::Ballast::open(&dot, btrfs.clone())?;
-        let mut missing = Vec::new();
+        let (features, mut missing) = (Features::read(path)?, Vec::new());
         let mut sub = |name: &'static str| open_or_make_dir(&dot, name, &mut missing);
         let device = super::images::btrfs::device_of(path)?;
         let (disk, tmp) = (Disk::of(&root)?, Arc::new(sub("tmp")?));
@@ -260,10 +260,10 @@ impl PosixStore {
             ballast,
             aside: Aside::open(dot.clone()),
             btrfs,
-            has_compact_meta: has_compact_meta(path),
-            upgrade: upgrade::Upgrade::new(has_cluster_7(path)),
-            upgrade_8: upgrade::Upgrade::new(has_cluster_8(path)),
-            upgrade_9: upgrade::Upgrade::new(has_cluster_9(path)),
+            has_compact_meta: features.has_compact_meta,
+            upgrade: upgrade::Upgrade::new(features.has_cluster_7),
+            upgrade_8: upgrade::Upgrade::new(features.has_cluster_8),
+            upgrade_9: upgrade::Upgrade::new(features.has_cluster_9),
             disk,
             syncing: syncing::Syncing::of(&root, device, disk_error, is_sealed)?,
             writeback: Writeback::default(),
@@ -299,7 +299,7 @@ impl PosixStore {
             touched: LruCache::sparse(DIR_CACHE),
             seen: Seen::default(),
             orphaned: BTreeSet::new(),
-            is_striped: has_stripes(path),
+            is_striped: features.has_stripes,
             striped_orphans: BTreeSet::new(),
             removed_without_handle: LruCache::sparse(META_CACHE),
             resizing: BTreeSet::new(),
@@ -411,20 +411,12 @@ impl PosixStore {
 
     /// Up to `most` names in a directory of the volume, which is opened with further `flags`.
     fn dir_names(&mut self, gfid: &Gfid, flags: OFlags, most: usize) -> Result<Vec<Vec<u8>>, Errno> {
-        match self.dir(gfid) {
-            Ok(dir) => read_names(&dir, flags, *gfid == Gfid::ROOT, most),
-            Err(Errno::ENOENT) => Ok(Vec::new()),
-            Err(error) => Err(error),
-        }
+        self.dir_if_here(gfid)?.map_or(Ok(Vec::new()), |dir| read_names(&dir, flags, *gfid == Gfid::ROOT, most))
     }
 
     /// See `BrickStore::large_dir_reader`.
     fn reader_if_large(&mut self, gfid: &Gfid) -> Result<Option<NameReader>, Errno> {
-        let dir = match self.dir(gfid) {
-            Ok(dir) => dir,
-            Err(Errno::ENOENT) => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        let Some(dir) = self.dir_if_here(gfid)? else { return Ok(None) };
         if fs::fstat(&dir).map_err(errno)?.st_size <= LARGE_DIR_BYTES {
             return Ok(None);
         }

@@ -1,5 +1,6 @@
 //! Objects by their gfids: open descriptors, and what is read through them.
 
+use super::copies::unreadable::register;
 use super::{PosixStore, errno, gone, handle_path, open_beneath, proc_path};
 use crate::BrickStore as _;
 use crate::fs::{self, File, Stat};
@@ -40,7 +41,8 @@ impl PosixStore {
         if !self.metas.contains(gfid) && self.is_unfinished_file(gfid)? {
             return Err(Errno::ESTALE);
         }
-        let fd = Arc::new(self.open_object(gfid, OFlags::RDWR | OFlags::NOATIME)?);
+        let opened = self.open_object(gfid, OFlags::RDWR | OFlags::NOATIME);
+        let fd = Arc::new(register::note_object(self, gfid, opened)?);
         self.syncing.close(self.files.put(*gfid, fd.clone()));
         Ok(fd)
     }
@@ -66,7 +68,8 @@ impl PosixStore {
         let path = handle_path(gfid);
         match fs::statat(&self.handles, path.as_str(), AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => Ok(proc_path(&self.handles, path.as_bytes())),
-            Err(_) => Ok(parts::orphan_path(self, gfid)),
+            Err(rustix::io::Errno::NOENT) => Ok(parts::orphan_path(self, gfid)),
+            Err(error) => register::note_object(self, gfid, Err(errno(error))),
         }
     }
 }

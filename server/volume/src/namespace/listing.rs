@@ -1,6 +1,7 @@
 //! Directory listings in the order of the names' cookies (PROTOCOL 34): an entry is listed by the home of
 //! its object, so every name is listed by exactly one set.
 
+use super::unreadable_names::UnreadableNames;
 use super::{lookup, prefetch};
 use crate::replication::leaseless_reads;
 use crate::{Ask, State, Volume, done};
@@ -9,13 +10,13 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, DirEntry, FopReply, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::layout::slots::readdir_cookie;
-use brickfs_common::leases::LeaseKey;
 use brickfs_common::name::Name;
-use brickfs_common::snapshot::queries::HAS_OMISSIONS;
 use brickfs_records::effect::Place;
 use brickfs_set::Stop;
-use brickfs_set::leases::recalls;
 use brickfs_set::quotas::outside_names;
+#[cfg(feature = "simulated")]
+use brickfs_store::sim::mistakes::Mistake;
+use brickfs_store::unreadable::is_damage;
 use brickfs_store::{Metadata, NameReader};
 use lru::LruCache;
 use std::num::NonZeroUsize;
@@ -55,8 +56,26 @@ struct Page {
     limit: u32,
     plus: bool,
     bytes: usize,
-    /// Names were left out that could not be read.
-    has_gaps: bool,
+    unreadable: Option<UnreadableNames>,
+}
+
+impl Page {
+    /// Moves past the next name, which has given this entry.
+    fn advance(&mut self, entry: Option<DirEntry>, entries: &mut Vec<DirEntry>) {
+        if let Some(entry) = entry {
+            self.bytes += entry.name.as_bytes().len() + if self.plus { ENTRY_BYTES } else { BARE_ENTRY_BYTES };
+            entries.push(entry);
+        }
+        self.next += 1;
+    }
+}
+
+/// Why `list_some` has stopped.
+enum Pause {
+    PageEnd,
+    Turn,
+    /// The next name's inode or record cannot be read.
+    Unreadable,
 }
 
 /// Sorted listings, so that each page of a large directory does not read all of it again.
@@ -170,20 +189,18 @@ pub async fn read_dir(
         // Nothing comes behind it: a mount only wants to hear from this set.
         return Ok(FopReply { result: Ok(Answer::Entries { entries: Vec::new(), end: true }), ..done(request) });
     }
-    let names = sorted_names(volume, ask, directory.gfid, after).await?;
+    let names = sorted_names(volume, ask, directory.gfid, after).await;
+    if let Err(Stop::Failed(error)) = names {
+        volume.lock().set(set)?.store().note_directory_error(&directory.gfid, error);
+    }
+    let names = names?;
     let next = names.partition_point(|(cookie, _)| *cookie <= after);
     let mut listing =
-        Page { set, directory: directory.gfid, names, next, limit: page.0, plus: page.1, bytes: 0, has_gaps: false };
+        Page { set, directory: directory.gfid, names, next, limit: page.0, plus: page.1, bytes: 0, unreadable: None };
     let mut entries = Vec::new();
     while prefetch_and_list(volume, &mut listing, &mut entries).await? {
         // A page takes milliseconds: others' calls go on meanwhile.
         tokio::task::yield_now().await;
-    }
-    if listing.has_gaps {
-        // Damage of single names is reported; a disk that has failed ends the listing, which is never short (PROTOCOL 34).
-        volume.lock().set(set)?.store().check_disk()?;
-        // A cached listing would turn the EIO of a damaged name into ENOENT.
-        recalls::recall_key(volume.lock().set(set)?, LeaseKey::Names(directory.gfid));
     }
     let end = listing.next == listing.names.len();
     if end {
@@ -191,8 +208,7 @@ pub async fn read_dir(
     }
     let accessed = attr.as_ref().filter(|_| after == 0).and_then(|before| note_access(volume, ask, directory, before));
     let attr = accessed.or(attr.filter(|_| page.1));
-    let others = if listing.has_gaps && volume.lock().options.is_snapshot { HAS_OMISSIONS } else { 0 };
-    Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, others, ..done(request) })
+    Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, ..done(request) })
 }
 
 /// If a listing has moved the directory's access time, recalls the other mounts' leases and returns the new attributes.
@@ -258,39 +274,52 @@ async fn prefetch_and_list(volume: &Volume, page: &mut Page, entries: &mut Vec<D
     if let Some(read) = prefetch::start(volume, page.set, Metadata { object: page.directory, names: &names }) {
         read.await;
     }
-    list_some(&mut volume.lock(), page, entries)
+    let pause = list_some(&mut volume.lock(), page, entries)?;
+    if matches!(pause, Pause::Unreadable) {
+        // Boxed, so that the rare case does not enlarge the future of every request.
+        let entry = Box::pin(list_unreadable(volume, page)).await?;
+        page.advance(entry, entries);
+    }
+    Ok(!matches!(pause, Pause::PageEnd) && page.next < page.names.len())
 }
 
-/// Lists some more names of a page; whether there are more in it.
-fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) -> Result<bool, Stop> {
+/// Lists some more names of a page.
+fn list_some(state: &mut State, page: &mut Page, entries: &mut Vec<DirEntry>) -> Result<Pause, Stop> {
     let names = page.names.clone();
     for (cookie, name) in names.iter().skip(page.next).take(NAMES_AT_ONCE) {
         let is_full = entries.len() >= page.limit as usize || page.bytes > PAGE_BYTES_MAX;
         // A page ends between cookies, for that is where the next one begins.
         if is_full && entries.last().is_some_and(|last| last.cookie != *cookie) {
-            return Ok(false);
+            return Ok(Pause::PageEnd);
         }
-        if let Some(entry) = list_entry(state, page, name, *cookie)? {
-            page.bytes += name.len() + if page.plus { ENTRY_BYTES } else { BARE_ENTRY_BYTES };
-            entries.push(entry);
+        match list_entry(state, page, name, *cookie) {
+            Err(Stop::Failed(error)) if is_damage(error) => return Ok(Pause::Unreadable),
+            entry => page.advance(entry?, entries),
         }
-        page.next += 1;
     }
-    Ok(page.next < names.len())
+    Ok(Pause::Turn)
 }
 
-/// One entry; none for copies of directories, names that went away and what is damaged (which the
-/// store has reported).
-fn list_entry(state: &mut State, page: &mut Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Stop> {
+/// The entry for the page's next name, which cannot be read.
+async fn list_unreadable(volume: &Volume, page: &mut Page) -> Result<Option<DirEntry>, Stop> {
+    #[cfg(feature = "simulated")]
+    if Mistake::ListingOmitsUnreadable.is_planted() {
+        return Ok(None);
+    }
+    let unreadable = match &mut page.unreadable {
+        Some(unreadable) => unreadable,
+        none => none.insert(UnreadableNames::new(volume, page.set, page.directory)?),
+    };
+    let (cookie, name) = &page.names[page.next];
+    let Ok(name) = Name::new(name.clone()) else { return Ok(None) };
+    unreadable.entry(volume, name, *cookie).await
+}
+
+/// One entry; none for copies of directories and for names that went away.
+fn list_entry(state: &mut State, page: &Page, name: &[u8], cookie: u64) -> Result<Option<DirEntry>, Stop> {
     let Page { set, directory: parent, plus, .. } = *page;
     let engine = state.set(set)?;
-    let meta = match engine.store().entry(&parent, name) {
-        Err(Errno::EIO) => {
-            page.has_gaps = true;
-            None
-        }
-        found => found?,
-    };
+    let meta = engine.store().entry(&parent, name)?;
     let meta = meta.filter(|meta| meta.kind != Kind::Directory || meta.home == set);
     let (Some(meta), Ok(name)) = (meta, Name::new(name.to_vec())) else { return Ok(None) };
     outside_names::note_seen(engine, &parent, &meta.gfid);

@@ -7,7 +7,7 @@
 //! | `make`, `link`, `remove`, `rename` | the operations that change names |
 //! | `unnamed` | files that are created without a name |
 //! | `attrs` | attributes and extended attributes |
-//! | `listing` | directory listings |
+//! | `listing`, `unreadable_names` | directory listings |
 //! | `transaction` | the two-phase commit between sets |
 //! | `directories`, `inheritance` | the copies of a directory on other sets |
 //! | `permissions`, `acl_rights` | permission checks for clients whose root is squashed |
@@ -27,3 +27,4 @@ pub(crate) mod remove;
 pub(crate) mod rename;
 pub(crate) mod transaction;
 pub(crate) mod unnamed;
+mod unreadable_names;

@@ -267,13 +267,15 @@ pub fn hold_until_replicated(request: &Request, ran: Ran) -> Progress {
             return Outcome::Reply(if is_unconfirmed { Err(Retry::Unconfirmed.into()) } else { ran });
         }
     };
+    let judge =
+        if request.fop.only_reads() && !is_release { SetEngine::judge_read_error } else { SetEngine::judge_error };
     let ran = match ran {
         // The volume's option refuses changes before a disk sees them.
         Err(Stop::Failed(Errno::EROFS)) if is_read_only => ran,
-        Err(Stop::Failed(error)) => Err(engine.judge_error(error)),
+        Err(Stop::Failed(error)) => Err(judge(engine, error)),
         Err(Stop::Retry(_) | Stop::Redirect(_)) => ran,
         Ok(reply) => {
-            let result = reply.result.map_err(|error| engine.judge_error(error).encode());
+            let result = reply.result.map_err(|error| judge(engine, error).encode());
             from_reply(FopReply { result, loss: engine.told_loss(), ..reply })
         }
     };

@@ -46,7 +46,7 @@ pub(super) fn note(store: &mut PosixStore, gap: Gap) -> Result<(), Errno> {
 
 /// See `UnreadableStore::gaps`.
 pub(super) fn noted(store: &PosixStore) -> Vec<Gap> {
-    let is_noted = |gap: &Gap| probe(&store.root, format!("{DOT_DIR}/{DIR}/{}", gap.name())).is_ok();
+    let is_noted = |gap: &Gap| probe(&store.root, format!("{DOT_DIR}/{DIR}/{}", gap.name())) != Err(Sys::NOENT);
     Gap::ALL.into_iter().filter(|gap| store.unreadable.register.is_used() && is_noted(gap)).collect()
 }
 

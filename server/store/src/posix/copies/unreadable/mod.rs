@@ -19,19 +19,22 @@ use super::object::{self, ObjectState};
 use super::{PosixStore, entry};
 use crate::BrickStore as _;
 use crate::condition::BrickCondition as _;
-use crate::unreadable::{Gap, News, UnreadableStore, is_damage};
+use crate::fs;
+use crate::posix::{errno, open_dir};
+use crate::unreadable::{Gap, News, UnreadableStore, gfid_for_name, is_damage};
 use crate::walker::{Detour, Detours};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::stripes::{piece_of, with_piece};
+use brickfs_common::stripes::piece_of;
 use brickfs_records::meta::{IS_STAND_IN, Meta};
 use brickfs_replication::heal::verdict::{METADATA, STAND_IN, UNREADABLE};
 use brickfs_replication::key::Key;
 use bytes::Bytes;
+use rustix::fs::FileType;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use xxhash_rust::xxh3::xxh3_128;
 
 /// All times of a stand-in whose attributes are made up. A birth time of 0 would make it a placeholder.
 const MADE_UP: Timestamp = Timestamp { sec: 1, nsec: 0 };
@@ -70,11 +73,6 @@ impl Unreadable {
     pub fn detour(&self, gfid: &Gfid) -> Option<&Detour> {
         self.detours.get(gfid).filter(|_| self.is_detouring)
     }
-}
-
-/// The gfid of the stand-in for a name whose object is unknown.
-fn gfid_for_name(parent: &Gfid, name: &[u8]) -> Gfid {
-    with_piece(Gfid(xxh3_128(&[&parent.0[..], name].concat()).to_be_bytes()), 0)
 }
 
 fn is_part(store: &PosixStore, gfid: &Gfid) -> bool {
@@ -157,6 +155,24 @@ impl UnreadableStore for PosixStore {
 
     fn is_foreign(&mut self, key: &Key) -> bool {
         matches!(key, Key::Entry { parent, name } if source::is_foreign(self, parent, name))
+    }
+
+    fn subdirectory_names(&mut self, dir: &Gfid) -> Result<BTreeSet<Vec<u8>>, Errno> {
+        let mut names = BTreeSet::new();
+        for entry in fs::entries(open_dir(&*self.dir(dir)?, b".")?).map_err(errno)? {
+            let entry = entry.map_err(errno)?;
+            if matches!(entry.kind, FileType::Directory | FileType::Unknown) {
+                names.insert(entry.name);
+            }
+        }
+        Ok(names)
+    }
+
+    fn note_directory_error(&mut self, dir: &Gfid, error: Errno) {
+        // If the directory cannot even be opened, `register` has it, and a heal can replace it.
+        if register::is_read_error(error) && self.dir(dir).is_ok() && gaps::is_local(self, error) {
+            self.note_needs_fsck();
+        }
     }
 
     fn read_for_heal(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno> {

@@ -1,10 +1,10 @@
 //! Knows the paths of a brick's stand-ins and unreadable names.
 //!
 //! `.brickfs/stand-ins/<gfid>` is a symlink with the last known place of a stand-in. It is only a hint: the flag in the record
-//! decides, lookups correct the place, and `paths` deletes outdated links. Unreadable names are kept in memory.
+//! decides, lookups correct the place, and `paths` deletes outdated links. Unreadable names and objects are kept in memory.
 
 use super::super::{PosixStore, look, object, peek_name, walk};
-use super::{is_part, rebuild};
+use super::{is_part, rebuild, source};
 use crate::BrickStore as _;
 use crate::condition::BrickCondition as _;
 use crate::format::DOT_DIR;
@@ -20,7 +20,7 @@ use brickfs_records::meta::Meta;
 use brickfs_replication::key::Key;
 use rustix::fs::{AtFlags, OFlags};
 use rustix::io::Errno as Sys;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 const DIR: &str = "stand-ins";
 /// The unreadable names that are remembered, and the links that one call of `paths` reads.
@@ -29,6 +29,8 @@ const NAMES_MAX: usize = 1_024;
 #[derive(Default)]
 pub(super) struct Register {
     unreadable: BTreeSet<(Gfid, Vec<u8>)>,
+    /// The objects that could not be reached by their gfids, each with its path. Finding that may read the bad sector again.
+    objects: BTreeMap<Gfid, String>,
     /// The brick has had a stand-in or a gap. Other bricks do no work for them.
     is_used: bool,
     is_sealed: bool,
@@ -42,8 +44,9 @@ impl Register {
 
 /// Call it when the brick opens.
 pub(in crate::posix) fn load(store: &mut PosixStore, is_sealed: bool) {
-    let is_used = !is_sealed && open_dir(&store.root, format!("{DOT_DIR}/{DIR}").as_bytes()).is_ok();
-    store.unreadable.register = Register { unreadable: BTreeSet::new(), is_used, is_sealed };
+    let is_used =
+        !is_sealed && !matches!(open_dir(&store.root, format!("{DOT_DIR}/{DIR}").as_bytes()), Err(Errno::ENOENT));
+    store.unreadable.register = Register { is_used, is_sealed, ..Register::default() };
 }
 
 pub(super) fn open(store: &mut PosixStore) -> Result<File, Errno> {
@@ -63,10 +66,37 @@ pub(super) fn note_unreadable(store: &mut PosixStore, parent: &Gfid, name: &[u8]
     news.may_differ |= register.unreadable.len() < NAMES_MAX && register.unreadable.insert((*parent, name.to_vec()));
 }
 
-/// Takes the result of a lookup in `dir`.
+/// Whether an error comes from a block that is unreadable or damaged.
+pub(super) fn is_read_error(error: Errno) -> bool {
+    is_damage(error) && error.is_of_disk()
+}
+
+/// Takes the result of reading an object's record or inode, and returns it.
+pub(in crate::posix) fn note_object<T>(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    read: Result<T, Errno>,
+) -> Result<T, Errno> {
+    match read {
+        Err(error) if is_read_error(error) && !store.is_redoing && store.has_cluster_9() => {
+            store.unreadable.news.has_met_damage = true;
+            let known = &store.unreadable.register.objects;
+            if known.len() < NAMES_MAX && !known.contains_key(gfid) {
+                let path = look::path_of_dir(store, gfid).unwrap_or_else(|| format!("<{gfid}>"));
+                store.unreadable.register.objects.insert(*gfid, path);
+                store.unreadable.news.may_differ = true;
+            }
+        }
+        Ok(_) | Err(Errno::ESTALE | Errno::ENOENT) => _ = store.unreadable.register.objects.remove(gfid),
+        Err(_) => {}
+    }
+    read
+}
+
+/// Takes the result of a lookup.
 pub(in crate::posix) fn note_lookup(
     store: &mut PosixStore,
-    (dir, parent, name): (&File, &Gfid, &[u8]),
+    (parent, name): (&Gfid, &[u8]),
     found: &Result<Option<Meta>, ReadError>,
 ) {
     let known = &mut store.unreadable.register.unreadable;
@@ -78,7 +108,9 @@ pub(in crate::posix) fn note_lookup(
             return meta.iter().for_each(|meta| note_place(store, meta, (parent, name)));
         }
         Err(ReadError::Errno(error)) => is_damage(*error),
-        Err(ReadError::Damaged(_)) => known.contains(&(*parent, name.to_vec())) || rebuild::is_stub(dir, name),
+        Err(ReadError::Damaged(_)) => {
+            known.contains(&(*parent, name.to_vec())) || !source::is_foreign(store, parent, name)
+        }
     };
     if is_unreadable && !store.is_redoing && store.has_cluster_9() {
         note_unreadable(store, parent, name);
@@ -113,6 +145,9 @@ pub(super) fn note_healed(store: &mut PosixStore, key: &Key) {
 
 /// Withdraws the reports that a key is damaged.
 pub(in crate::posix) fn forget(store: &mut PosixStore, key: &Key) {
+    if let Key::Object { gfid } = key {
+        store.unreadable.register.objects.remove(gfid);
+    }
     if store.damage.is_empty() && store.unreadable.register.unreadable.is_empty() {
         return;
     }
@@ -130,6 +165,7 @@ pub(in crate::posix) fn forget(store: &mut PosixStore, key: &Key) {
 pub(super) fn paths(store: &mut PosixStore, max: usize) -> Result<Vec<String>, Errno> {
     let names = Vec::from_iter(store.unreadable.register.unreadable.iter().take(max).cloned());
     let mut paths = BTreeSet::from_iter(names.iter().map(|(parent, name)| look::path_in_volume(store, parent, name)));
+    paths.extend(store.unreadable.register.objects.values().take(max).cloned());
     if store.unreadable.register.is_used {
         let dir = open(store)?;
         for link in read_names(&dir, OFlags::NOATIME, false, NAMES_MAX)? {
