@@ -70,12 +70,18 @@ impl MountRecord {
     /// Reads the record of the brick at `path`. Unless power may have been lost, records that the brick is in use.
     /// A sealed image has nothing to lose, and needs no record.
     pub fn open(path: &Path, root: Arc<File>, is_sealed: bool) -> Result<MountRecord, Errno> {
-        let previous = read_record(path).ok().filter(|_| !is_sealed).unwrap_or_default();
+        let previous = match read_record(path) {
+            _ if is_sealed => String::new(),
+            // `look_at_mount` judges these.
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData) => String::new(),
+            read => read?,
+        };
         let mut record = MountRecord {
             path: path.to_owned(),
             root,
             lost_power: false,
-            is_unseen: fs::exists(unseen_file(path)).unwrap_or(false),
+            // A needless scan does no harm.
+            is_unseen: fs::exists(unseen_file(path)).unwrap_or(true),
             previous,
         };
         record.lost_power = !is_sealed && record.look_at_mount()?;

@@ -8,6 +8,7 @@ mod damage;
 mod doubts;
 mod errors;
 mod forms;
+mod read_errors;
 
 use super::sums::{HEAD_PIECES, PAGE_PIECES};
 use super::{Checkpoint, Checksums, PIECE_BYTES};

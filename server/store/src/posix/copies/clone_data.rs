@@ -163,7 +163,10 @@ fn keeping_attributes<T>(
 ) -> Result<T, Errno> {
     let (has_capability, file) = (image.meta(gfid)?.flags & HAS_CAPABILITY != 0, image.file(gfid)?);
     let (stat, mut capability) = (fs::fstat(&file).map_err(errno)?, [0; 64]);
-    let length = has_capability.then(|| fs::fgetxattr(&file, CAPABILITY, &mut capability).ok()).flatten();
+    let length = match has_capability.then(|| fs::fgetxattr(&file, CAPABILITY, &mut capability)) {
+        Some(Err(rustix::io::Errno::NODATA)) => None,
+        read => read.transpose().map_err(errno)?,
+    };
     let result = change(image, &file, &stat);
     length.map_or(Ok(()), |length| fs::fsetxattr(&file, CAPABILITY, &capability[..length])).map_err(errno)?;
     let time = |tv_sec, nsec: u64| Timespec { tv_sec, tv_nsec: nsec as _ };

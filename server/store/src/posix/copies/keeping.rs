@@ -7,26 +7,38 @@ use crate::fs::{self, File};
 use crate::posix::dirs::{limbo_gfid, read_meta_of_dir};
 use crate::posix::errno;
 use crate::posix::freeing::unlink_last;
+use crate::unreadable::UnreadableStore as _;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::stripes::piece_of;
 use brickfs_replication::absence::{Doubt, LocalFile};
+use brickfs_replication::key::Key;
 
 /// See `HealStore::file_worth_keeping`.
 pub fn worth_keeping(store: &mut PosixStore, gfid: &Gfid) -> Option<LocalFile> {
+    judge(store, gfid).unwrap_or_else(|_| {
+        // A file that stays unreadable cannot be moved. Its heal leaves it in `.brickfs/damaged` instead.
+        let can_be_moved = !store.is_unreadable(&Key::Object { gfid: *gfid });
+        can_be_moved.then_some(LocalFile { changed_at: None, is_blank: false, had_name: true })
+    })
+}
+
+fn judge(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<LocalFile>, Errno> {
     let is_part = store.is_striped && piece_of(*gfid) != 0;
-    object::file_is_orphan(store, gfid).ok()?.filter(|is_orphan| !is_orphan || is_part)?;
-    let at = object::reach(store, gfid).ok()??;
-    let (stat, meta) = (fs::lstat(&at.path[..]).ok()?, store.read_meta_at(&at.path).ok().flatten());
+    if object::file_is_orphan(store, gfid)?.is_none_or(|is_orphan| is_orphan && !is_part) {
+        return Ok(None);
+    }
+    let Some(at) = object::reach(store, gfid)? else { return Ok(None) };
+    let (stat, meta) = (fs::lstat(&at.path[..]).map_err(errno)?, store.read_meta_at(&at.path).ok().flatten());
     let own_links = 1 + u64::from(store.parked_links.get(gfid).copied().unwrap_or(0));
     let had_name = stat.st_nlink > own_links || store.aside.former_name(gfid).is_some();
     let is_file = meta.as_ref().is_some_and(|meta| meta.kind == Kind::File);
-    (stat.st_size > 0 || (is_file && had_name)).then(|| LocalFile {
+    Ok((stat.st_size > 0 || (is_file && had_name)).then(|| LocalFile {
         changed_at: meta.as_ref().map(|meta| meta.position),
         is_blank: stat.st_size == 0 && meta.as_ref().is_some_and(|meta| meta.ctime == meta.btime),
         had_name,
-    })
+    }))
 }
 
 /// See `WritableStore::set_aside`.

@@ -95,14 +95,18 @@ pub fn size_of(store: &PosixStore, gfid: &Gfid) -> u64 {
     stat.map_or(0, |stat| stat.st_size as u64)
 }
 
+/// What cannot be read counts, so that a comparison meets the error.
+fn may_exist(dir: &File, path: &[u8]) -> bool {
+    !matches!(fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW).map_err(errno), Err(Errno::ENOENT))
+}
+
 impl Looker {
     /// The keys of what is here of an id: the object, its names or its data.
     pub fn keys(&self, gfid: &Gfid, dir: Option<&File>) -> Result<Vec<Key>, Errno> {
         let mut keys = vec![Key::Object { gfid: *gfid }];
-        let is_there = |dir: &File, path: &[u8]| fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW).is_ok();
-        let has_file = is_there(&self.handles, handle_path(gfid).as_bytes())
-            || is_there(&self.orphans, gfid.hex().as_bytes())
-            || is_there(&self.handles, parts::part_path(gfid).as_bytes());
+        let has_file = may_exist(&self.handles, handle_path(gfid).as_bytes())
+            || may_exist(&self.orphans, gfid.hex().as_bytes())
+            || may_exist(&self.handles, parts::part_path(gfid).as_bytes());
         if dir.is_none() && has_file {
             keys.push(all_data(*gfid));
         }
@@ -238,7 +242,7 @@ impl Looker {
             None => {}
         }
         let claim = [parent.hex().as_bytes(), b"/", name].concat();
-        let has_claim = fs::statat(&self.claims, &claim[..], AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        let has_claim = may_exist(&self.claims, &claim);
         has_claim || length.is_some_and(|length| length != Err(Errno::ENOENT))
     }
 

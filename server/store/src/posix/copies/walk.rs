@@ -155,7 +155,7 @@ fn walk_claims(store: &mut PosixStore, since: Timestamp, each: &mut dyn FnMut(Ke
             each(all_data(parent));
         }
         each_name(&dir, &mut |name| {
-            if lstat(&dir, name).is_ok_and(|stat| is_since(&stat, since)) {
+            if lstat(&dir, name).map_or_else(|error| error != Errno::ENOENT, |stat| is_since(&stat, since)) {
                 each(Key::Entry { parent, name: name.to_vec() });
             }
             Ok(())
