@@ -1,4 +1,5 @@
-//! A disk image with a volatile write cache: a power loss takes back every write that no flush has followed.
+//! A disk image with a volatile write cache: a power loss takes back every write that no flush has followed. It can
+//! also have a bad sector.
 //!
 //! A thread serves the image as a FUSE file that is mounted over it. A loop device passes its flushes on as `fsync`.
 
@@ -42,6 +43,8 @@ struct State {
     /// After so many more flushes, the next one hangs until the power is cut.
     flushes_left: Option<usize>,
     is_hanging: bool,
+    /// The offset that cannot be read, and the error code.
+    bad_sector: Option<(u64, i32)>,
 }
 
 impl WriteCache {
@@ -60,6 +63,11 @@ impl WriteCache {
     /// Lets so many flushes pass. The next one hangs until the power is cut.
     pub fn hang_after(&self, flushes: usize) {
         self.0.state().flushes_left = Some(flushes);
+    }
+
+    /// Fails the reads that include this byte with an error code, until it is written.
+    pub fn break_sector(&self, offset: u64, code: i32) {
+        self.0.state().bad_sector = Some((offset, code));
     }
 
     /// Whether that flush has arrived.
@@ -143,9 +151,14 @@ impl Disk {
             }
             // `FOPEN_DIRECT_IO`, because the page cache would outlive a power loss.
             OPEN => Ok(words(4, &[(2, 1)])),
-            READ => Ok(read()?.1),
+            READ => {
+                let (offset, data) = read()?;
+                let bad = self.state().bad_sector.filter(|(at, _)| (offset..offset + data.len() as u64).contains(at));
+                bad.map_or(Ok(data), |(_, code)| Err(std::io::Error::from_raw_os_error(code)))
+            }
             WRITE => {
                 let ((offset, old), data) = (read()?, &request[40..]);
+                self.state().bad_sector.take_if(|(at, _)| (offset..offset + data.len() as u64).contains(at));
                 self.state().replaced.push((offset, old));
                 self.image.write_all_at(data, offset).map(|()| words(2, &[(0, data.len() as u32)]))
             }

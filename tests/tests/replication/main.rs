@@ -1,5 +1,6 @@
 //! Replicated volumes: failover, catch-up, heal and brick replacement.
 
+mod bad_sectors;
 mod brick_replacement;
 mod catch_up;
 mod checksums;
