@@ -61,6 +61,7 @@ fn a_sweep_reports_a_name_that_no_replica_can_read_and_a_rebalance_restores_it()
         stage.until_resized();
         let damage = stage.take_damage(0);
         assert!(damage.iter().any(|line| line.contains(entry.1) && line.contains("rebalance")), "{damage:?}");
+        assert_eq!(stage.find(entry), Err(Errno(libc::EUCLEAN)));
         set_unreadable(stage, 0, file, false);
         stage.start_rebalance(&[]);
         stage.until_resized();

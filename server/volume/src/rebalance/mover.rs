@@ -31,6 +31,7 @@ use brickfs_set::admission::transit::Withheld;
 use brickfs_set::directories::inherited;
 use brickfs_set::transactions::coordinator;
 use brickfs_set::{SetEngine, Stop};
+use brickfs_store::unreadable::gfid_for_name;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -290,6 +291,12 @@ impl Handover {
         })
     }
 
+    /// Whether an owner has no claim for a name, or only the one that a sweep has made up while the name was unreadable.
+    fn is_missing_claim(&self, site: Site<'_>, old: &Old) -> bool {
+        let made_up = |place: &Place| Claim { gfid: gfid_for_name(&place.parent(), &place.name).0, home: site.set };
+        *old == Old::Absent || self.what.places.iter().any(|place| *old == Old::Claim(made_up(place)))
+    }
+
     fn is_leased(&self, site: Site<'_>) -> bool {
         site.volume.leases().with(|table| table.has_holder((site.set, LeaseKey::Object(self.what.gfid))))
     }
@@ -417,7 +424,7 @@ impl Handover {
                     self.lives.insert(set, life);
                     self.participants.push((set, items));
                 }
-                Reply::Held { olds, .. } if olds.contains(&Old::Absent) => {
+                Reply::Held { olds, .. } if olds.iter().any(|old| self.is_missing_claim(site, old)) => {
                     self.lacks_claim = true;
                     return Err(Refused::Busy);
                 }

@@ -21,6 +21,7 @@ use brickfs_records::handover::HandoverStep;
 use brickfs_set::Stop;
 use brickfs_set::replication::conflicts;
 use brickfs_store::limit::Limit;
+use brickfs_store::unreadable::gfid_for_name;
 use brickfs_store::walker::Area;
 use futures::future::{join_all, try_join_all};
 use serde::{Deserialize, Serialize};
@@ -167,10 +168,13 @@ impl<'a> Sweep<'a> {
         Ok(readable)
     }
 
-    /// Succeeds if the sweep has to go on without a name, which its new owner will then deny. While another replica can
-    /// read the name, the sweep waits until that replica is the primary or a comparison has healed this one.
+    /// Succeeds if the sweep has to go on without a name's object. While another replica can read the name, the sweep waits
+    /// until that replica is the primary or a comparison has healed this one.
     async fn skip_damaged(&mut self, place: Place, error: Stop) -> Result<(), Stop> {
         let is_readable = agreement::can_any_replica_read(self.site, &place).await?;
+        if !is_readable {
+            self.claim_unreadable(&place).await?;
+        }
         self.site.with(|engine, _| {
             let path = engine.store().shown_path(&place.parent(), &place.name);
             if is_readable {
@@ -181,12 +185,32 @@ impl<'a> Sweep<'a> {
                 return Err(error);
             }
             engine.store().report_damage(format!(
-                "{path} could not be read during a layout change ({error}), so lookups do not find it: repair it, then \
+                "{path} could not be read during a layout change ({error}), so it cannot be opened: repair it, then \
                  run a rebalance"
             ));
             self.before_damage.get_or_insert_with(|| self.durable.clone());
             Ok(())
         })
+    }
+
+    /// Gives the new owner of an unreadable name a claim with a made-up gfid. A lookup then asks this set and fails with its
+    /// error. Without a claim, the name would look deleted.
+    async fn claim_unreadable(&self, place: &Place) -> Result<(), Stop> {
+        let (site, parent) = (self.site, place.parent());
+        let Ok(name) = Name::new(place.name.clone()) else { return Ok(()) };
+        let was_owner = self.map.previous_layout().is_some_and(|layout| layout.dentry_set(&parent, &name) == site.set);
+        // A directory may be a copy, whose home needs the name for its own claim.
+        let is_homed_here = site.with(|engine, _| {
+            let store = engine.store();
+            let is_unclaimed = was_owner && store.claim(&parent, &place.name) == Ok(None);
+            Ok(is_unclaimed || store.subdirectory_names(&parent).is_ok_and(|names| !names.contains(&place.name)))
+        })?;
+        if is_homed_here {
+            let claim = Claim { gfid: gfid_for_name(&parent, &place.name).0, home: site.set };
+            let reclaim = PeerCall::Reclaim { place: place.clone(), old: Old::Absent, claim };
+            site.volume.peer(self.map.layout.dentry_set(&parent, &name), reclaim).await?;
+        }
+        Ok(())
     }
 
     /// Keeps the names whose owners cannot be told now.
