@@ -205,7 +205,7 @@ impl World for Simulated {
     }
 
     fn restore(&self, set: SetId, _: Option<Gfid>, _: oneshot::Sender<bool>) {
-        if !self.0.cluster.scenario.is_scripted {
+        if !self.0.cluster.scenario.is_scripted && !self.0.cluster.scenario.has_bad_metadata {
             self.0.cluster.fail(format!("set {set} suspects an edited brick, although none was edited"));
         }
     }

@@ -264,5 +264,5 @@ fn a_set_that_resumes_during_the_cut_of_a_snapshot_is_found() {
 #[test]
 fn a_listing_that_omits_unreadable_names_is_found() {
     let run_with_bug = |scenario| Mistake::ListingOmitsUnreadable.during(|| run(scenario));
-    assert_shown(Scenario::bad_metadata, 0, 0..SEARCHED_SEEDS, run_with_bug, NAME_IS_MISSING);
+    assert_shown(Scenario::bad_metadata, 4, 0..SEARCHED_SEEDS, run_with_bug, NAME_IS_MISSING);
 }

@@ -6,6 +6,7 @@
 //! | Report | Ends early when |
 //! |---|---|
 //! | damage | a heal replaces the object, or an operator's comparison finds the replicas equal (`clear`) |
+//! | an unreadable name or inode | a heal replaces it, or it can be read again |
 //! | a read error | such a comparison has read everything |
 //! | damaged directories | the file system is mounted anew, which makes a check of its names due |
 //! | losses | never, because equal replicas say nothing about what all of them lack |
@@ -21,6 +22,7 @@ use brickfs_set::SetEngine;
 use brickfs_set::transactions::power_loss;
 use brickfs_store::name_check::{NameCheck, Record, Traces};
 use brickfs_store::state_file::StateFile;
+use brickfs_store::unreadable::KnownUnreadable;
 use brickfs_volume::Volume;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -53,6 +55,7 @@ struct Report {
     read_error: Option<Errno>,
     /// The mount in which the file system was found to have damaged directories.
     needs_fsck_in: Option<String>,
+    unreadable: KnownUnreadable,
 }
 
 struct Entry {
@@ -126,7 +129,7 @@ impl Reports {
         // If this record cannot be read, the status says so.
         let names: Option<Record> = NameCheck::of(notes, member.brick).read().ok();
         let traces = names.as_ref().and_then(|it| Some(it.due.as_ref()?.traces));
-        let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
+        let saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
         let (loaded, saved) = Report::load(notes, member);
         let mut entries = self.lock();
         let earlier = entries.range(keys_of(map.id)).find(|(_, it)| it.brick == member.brick).map(|(key, _)| *key);
@@ -151,7 +154,12 @@ impl Reports {
             is_acknowledged: false,
             has_warned: false,
         };
+        let unreadable = entry.report.unreadable.clone();
         entries.insert(key_of(map.id, engine), entry);
+        drop((entries, saving));
+        if unreadable != KnownUnreadable::default() {
+            engine.store().recheck_unreadable(&unreadable);
+        }
     }
 
     /// Copies the reports of an open brick. After a new read error, this tests the disk.
@@ -174,6 +182,7 @@ impl Reports {
         }
         engine.disk().damage().clone_into(&mut entry.report.damage);
         entry.report.read_error = read_error;
+        entry.report.unreadable = engine.disk().known_unreadable();
         entry.report.needs_fsck_in = engine.disk().needs_fsck().then(|| entry.mount.clone());
     }
 
@@ -228,6 +237,8 @@ impl Reports {
             engine.store().forget_damage();
         }
         engine.read_error().forget_if_older(age);
+        let known = engine.disk().known_unreadable();
+        engine.store().recheck_unreadable(&known);
     }
 
     /// Reports objects that no replica can restore. False if the volume is being stopped.

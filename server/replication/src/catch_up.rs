@@ -23,6 +23,7 @@ use super::key::{Key, KeySet, SHAPE_OF_TREE, TO_END};
 use super::lost_removals::LostRemovals;
 use brickfs_common::attr::Kind;
 use brickfs_common::ids::Gfid;
+use std::collections::BTreeSet;
 
 /// Bytes of one piece of data.
 pub const PIECE_BYTES: u64 = 256 << 10;
@@ -70,6 +71,8 @@ pub struct HealPlan {
     full: Option<FullHeal>,
     /// Dirty data that is healed before the rest (`in_place`).
     pub(super) urgent: Vec<Key>,
+    /// Directories that the replica has had to create anew, and whose names are not dirty yet.
+    lacking: BTreeSet<Gfid>,
     /// What follows from a power loss on either side.
     pub lost_removals: LostRemovals,
 }
@@ -174,6 +177,17 @@ impl HealPlan {
         self.lost_removals.on_replica && self.full.is_none()
     }
 
+    /// Whether the replica has said that it lacks all names of a directory, as after it has lost the inode.
+    pub fn lacks_names(&self, directory: &Gfid) -> bool {
+        self.lacking.contains(directory)
+    }
+
+    /// Makes the primary's names in a directory dirty.
+    pub fn add_names(&mut self, directory: &Gfid, names: &[Key]) {
+        self.lacking.remove(directory);
+        self.add(names);
+    }
+
     /// Whether the heal of an object has to ask the replica for its names in it. `kind` is `None` if the primary does not
     /// have the object.
     pub fn needs_replicas_names(&self, gfid: Gfid, kind: Option<Kind>) -> bool {
@@ -271,7 +285,12 @@ impl HealPlan {
                 names.iter().for_each(|key| self.standing.remove(key));
                 self.add_replicas_objects(healed);
             }
-            (HealStep::Copy(object @ Key::Object { .. }), _) => {
+            (HealStep::Copy(object @ Key::Object { gfid }), _) => {
+                let gfid = *gfid;
+                // The answer has a `Touch` key only for a directory.
+                let lacks_names = healed.contains(&Key::Touch { gfid })
+                    && healed.contains(&Key::Data { gfid, start: 0, end: TO_END });
+                self.lacking.extend(Some(gfid).filter(|_| lacks_names && self.full.is_none()));
                 // The contents of a directory that the heal has removed.
                 self.add(healed.iter().filter(|key| matches!(key, Key::Object { .. }) && *key != object));
                 self.dirty.remove(object);

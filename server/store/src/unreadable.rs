@@ -68,12 +68,23 @@ pub struct News {
     pub may_differ: bool,
 }
 
+/// Some of the names and objects that a brick has failed to read. The node stores this across restarts.
+#[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct KnownUnreadable {
+    /// Each with its directory.
+    pub names: Vec<(Gfid, Vec<u8>)>,
+    /// Each with the path that the status shows.
+    pub objects: Vec<(Gfid, String)>,
+}
+
 /// The part of a store that deals with unreadable objects and their stand-ins.
 pub trait UnreadableStore {
-    /// EIO if the object is a stand-in.
+    /// EIO if the object is a stand-in, or a directory that was lost with one above it.
     fn refuse_stand_in(&mut self, gfid: &Gfid) -> Result<(), Errno>;
     /// Whether the object or the name of a key gives an error of `is_damage`. Data is not read.
     fn is_unreadable(&mut self, key: &Key) -> bool;
+    /// Whether a heal of a directory has to bring all its names, because damage may have taken it from this brick.
+    fn may_have_lost_names(&mut self, dir: &Gfid) -> bool;
     /// Whether a key is the name of a file that BrickFS has not created.
     fn is_foreign(&mut self, key: &Key) -> bool;
     /// The names in a directory that may be directories, as far as it tells without their inodes.
@@ -100,6 +111,10 @@ pub trait UnreadableStore {
     fn note_needs_fsck(&mut self);
     /// Whether this process has met such damage.
     fn needs_fsck(&self) -> bool;
+    /// What this brick has failed to read, up to a limit.
+    fn known_unreadable(&self) -> KnownUnreadable;
+    /// Takes that over, unless all of it has become readable.
+    fn recheck_unreadable(&mut self, known: &KnownUnreadable);
     /// Returns the news and clears them.
     fn take_news(&mut self) -> News;
     /// The paths of up to `max` stand-ins and unreadable names.

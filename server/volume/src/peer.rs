@@ -24,6 +24,7 @@ use brickfs_set::transactions::participant::{Prepared, old_of};
 use brickfs_set::transactions::power_loss::Phase;
 use brickfs_set::transactions::{Context, OpenObjects, coordinator, outcome, participant, power_loss};
 use brickfs_set::{Look, SetEngine, Stop};
+use brickfs_store::unreadable::gfid_for_name;
 use brickfs_transport::round_trips::{self, Leg, RoundTrip};
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -437,6 +438,11 @@ fn make_copies(
 /// happened yet: its coordinator decides, and whoever holds the name knows of it.
 fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply, Stop> {
     if !set.store().bears(gfid, &place.parent(), &place.name)? {
+        // A stand-in for the directory may have lost the name, and one for the name has lost its gfid.
+        set.store().refuse_stand_in(&place.parent())?;
+        if set.store().bears(&gfid_for_name(&place.parent(), &place.name), &place.parent(), &place.name)? {
+            return Err(Errno::EIO.into());
+        }
         return Ok(if set.held().may_give_back(gfid, place) { PeerReply::Busy } else { PeerReply::Attr(None) });
     }
     outside_names::note_seen(set, &place.parent(), gfid);

@@ -1,11 +1,11 @@
 //! What clients see of a disk that reports the block layer's errors. Node 0 has the damage.
 
-use super::unreadable::{FILES, assert_intact, bad_block, bad_inode, faults, fill, until_whole};
+use super::unreadable::{FILES, assert_intact, bad_block, bad_inode, faults, fill, refill, until_whole};
 use super::*;
 use crate::disk::content::Corruption;
 use crate::disk::{BLOCK_ERRORS, brick_path};
 use crate::mount::{Mount, Options};
-use brickfs_common::attr::Kind;
+use brickfs_common::attr::{Kind, SetAttr};
 use brickfs_common::fop::Answer;
 use brickfs_records::meta::META_XATTR;
 use brickfs_store::fs;
@@ -67,6 +67,22 @@ fn a_single_brick_lists_and_reports_the_names_that_it_cannot_read() {
             stage.until(|| faults(stage, 0).is_empty());
         });
     }
+}
+
+#[test]
+fn a_restart_keeps_the_report_of_an_unreadable_name_until_it_can_be_read() {
+    play_unchecked(volume(1, 1), |stage| {
+        let dir = fill(stage);
+        bad_inode(stage, "d/a");
+        list(stage, dir).unwrap();
+        stage.sleep(3_000);
+        stage.restart(0);
+        stage.until(|| faults(stage, 0) == "it has no readable copy of /d/a");
+        stage.cluster.nodes[0].disks.lock().repair_metadata();
+        stage.restart(0);
+        stage.sleep(3_000);
+        assert_eq!(faults(stage, 0), "");
+    });
 }
 
 #[test]
@@ -143,6 +159,46 @@ fn another_replica_answers_the_first_lookup_stat_or_read_of_an_unreadable_file()
     }
 }
 
+/// Node 0 is a backup that cannot read the inode of `d`, and is healed of a change in `changed`. Then it is alone.
+fn heal_backup_with_unreadable_directory(changed: usize, check: impl FnOnce(&Stage, [ObjectRef; 3])) {
+    play_unchecked(volume(1, 2), |stage| {
+        let dir = fill(stage);
+        let dirs = [dir, stage.mkdir((dir, "sub")), stage.mkdir((dir, "other"))];
+        _ = [dirs[1], dirs[2]].map(|below| stage.create((below, "old")));
+        stage.create((ROOT, "last"));
+        age(stage);
+        stage.promote(0, 1);
+        stage.kill(0);
+        bad_inode(stage, "d");
+        let set = SetAttr { perm: Some(0o700), ..SetAttr::default() };
+        stage.run(Fop::SetAttr { object: dirs[changed], set });
+        stage.boot(0);
+        until_whole(stage);
+        stage.kill(1);
+        check(stage, dirs);
+    });
+}
+
+#[test]
+fn the_heal_of_an_unreadable_directory_brings_back_all_names_below_it() {
+    heal_backup_with_unreadable_directory(0, |stage, dirs| {
+        assert_eq!(dirs.map(|dir| list(stage, dir).map(|names| names.len())), [Ok(FILES.len() + 2), Ok(1), Ok(1)]);
+        assert_intact(stage, dirs[0], &FILES);
+    });
+}
+
+#[test]
+fn a_heal_below_an_unreadable_directory_leaves_nothing_that_looks_empty() {
+    heal_backup_with_unreadable_directory(1, |stage, [dir, sub, other]| {
+        for (dir, count, name) in [(dir, FILES.len() + 2, "a"), (sub, 1, "old"), (other, 1, "old")] {
+            let listed = list(stage, dir).map(|names| names.len());
+            // After ESTALE, the kernel looks the path up again and gets EIO.
+            assert!(listed == Ok(count) || matches!(listed, Err(Errno::EIO | Errno::ESTALE)), "{listed:?}");
+            assert!(matches!(stage.find((dir, name)), Ok(_) | Err(Errno::EIO | Errno::ESTALE)), "{name}");
+        }
+    });
+}
+
 #[test]
 fn a_name_that_no_replica_can_read_is_listed_and_gives_an_error() {
     play_unchecked(failing_with(Errno::ENODATA, volume(1, 2)), |stage| {
@@ -168,6 +224,22 @@ fn an_unreadable_copy_of_a_directory_is_not_listed_again() {
             assert_eq!(list(stage, ROOT), Ok(vec![(name.to_owned(), Kind::Directory)]));
         });
     }
+}
+
+#[test]
+fn a_claimed_name_that_a_refill_could_not_read_does_not_look_deleted() {
+    play_unchecked(volume(2, 2), |stage| {
+        let [first, claimed] = stage.names(ROOT, [0, 1]);
+        stage.create(first);
+        stage.run(rename(first, claimed));
+        stage.create(stage.name(ROOT, 0));
+        stage.rest();
+        // Only the name is unreadable, so nothing connects it with its file.
+        bad_block(stage, claimed.1);
+        refill(stage);
+        stage.until(|| stage.primary(0) == 1);
+        assert_eq!(stage.find(claimed), Err(Errno::EIO));
+    });
 }
 
 #[test]

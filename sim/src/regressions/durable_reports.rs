@@ -42,14 +42,15 @@ fn a_damaged_record_is_still_reported_after_a_crash_and_a_power_loss() {
         stage.cluster.nodes[0].disks.as_operator(garble).unwrap();
         stage.restart(0);
         assert_eq!(stage.find((dir, "a")), Err(Errno::EIO));
-        let reported = faults(stage, 0);
+        let damage = || with_engine(stage, |engine| engine.disk().damage().concat());
+        let reported = damage();
         assert!(reported.contains("d/a"), "{reported}");
         stage.sleep(SAVED_AFTER_MS);
         stage.restart(0);
-        assert_eq!(faults(stage, 0), reported);
+        assert_eq!(damage(), reported);
         stage.lose_power(0, Kept::Nothing);
         stage.restart(0);
-        assert!(faults(stage, 0).contains(&reported));
+        assert!(damage().contains(&reported));
     });
 }
 

@@ -1,8 +1,8 @@
 //! Scripts for the bugs that random histories have found. A seed stops reaching its bug when a message changes, so each
 //! script causes the decisive faults itself. Where a script asserts nothing, the oracle detects the bug.
 
-mod durable_reports;
 mod block_errors;
+mod durable_reports;
 mod heal_costs;
 mod heals;
 mod job_errors;

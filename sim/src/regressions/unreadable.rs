@@ -37,8 +37,11 @@ fn bad_record(stage: &Stage, path: &str) {
 
 /// Empties the caches of node 0, and replaces the disk of node 1.
 pub(super) fn refill(stage: &Stage) {
+    // The primary may meet its damage at once, and would then hand its role over.
+    let promotions = stage.lose(body!(Membership(_, SetChange::PromotePrimary { .. })));
     stage.restart(0);
     until_whole(stage);
+    stage.cluster.rules.end(promotions, false);
     assert_eq!(stage.primary(0), 0);
     reset_brick(stage, 1);
     until_healed(stage);
@@ -140,7 +143,9 @@ fn an_unreadable_directory_does_not_look_empty_and_can_be_removed() {
         stage.rest();
         bad_inode(stage, "d/sub");
         refill(stage);
+        stage.until(|| stage.primary(0) == 1);
         assert_eq!(error_of(stage, list(lost)), Some(Errno::EIO));
+        assert_eq!(stage.find((lost, "lost")), Err(Errno::EIO));
         assert_eq!(faults(stage, 1), "it has no readable copy of /d/sub/, /d/sub/deep/");
         assert_eq!(stage.stored_data(1, 0, file), b"nameless");
         for entry in [(lost, "deep"), (dir, "sub")] {

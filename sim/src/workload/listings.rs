@@ -97,7 +97,8 @@ async fn damage(cluster: &Cluster, tree: &[Directory]) {
     if places.is_empty() {
         return;
     }
-    let ((set, first), is_everywhere) = (cluster.rng().pick(&places), cluster.is_one_in(4));
+    let (set, first) = cluster.rng().pick(&places);
+    let is_everywhere = cluster.is_one_in(4);
     for (_, node) in places.iter().filter(|it| it.0 == set && (is_everywhere || it.1.index == first.index)) {
         let (kind, mut disks) = (cluster.below(4), node.disks.lock());
         tracing::info!("fault: damage of kind {kind} to {path} in set {set} on node {}", node.index);

@@ -159,7 +159,8 @@ fn add_own_nameless(engine: &mut SetEngine, heal: Heal) -> Result<(), Errno> {
 /// Makes the primary's names in a directory dirty, if the replica may lack some. A file has no names in it.
 fn add_own_names(engine: &mut SetEngine, heal: Heal, directory: Gfid) -> Result<(), Errno> {
     let (store, Some(replica)) = (&mut *engine.store, &mut engine.replication.replica) else { return Ok(()) };
-    let stream = replica.member.stream_to(heal.peer, heal.stream).filter(|stream| stream.plan.needs_own_names());
+    let stream = replica.member.stream_to(heal.peer, heal.stream);
+    let stream = stream.filter(|stream| stream.plan.needs_own_names() || stream.plan.lacks_names(&directory));
     let Some(MemberStream { plan, heals, .. }) = stream else { return Ok(()) };
     let Some(healing) = heals.get_mut(&heal.position).filter(|healing| !healing.has_listed) else { return Ok(()) };
     let mut names = names_in(store, directory)?;
@@ -167,7 +168,7 @@ fn add_own_names(engine: &mut SetEngine, heal: Heal, directory: Gfid) -> Result<
     let mut is_foreign =
         |key: &Key| matches!(key, Key::Entry { parent, name } if store.peek_name(parent, name) == Err(Errno::EPROTO));
     names.retain(|name| plan.is_new(name) && !is_foreign(name));
-    plan.add(&names);
+    plan.add_names(&directory, &names);
     healing.has_listed = true;
     Ok(())
 }
@@ -223,7 +224,7 @@ fn keys_of_heal(engine: &mut SetEngine, key: &Key, content: &[u8]) -> (Vec<Key>,
     let (&Key::Object { gfid } | &Key::Touch { gfid }) = key else { return (changed, answered) };
     let is_directory = matches!(engine.store.object_in(content), Some((_, Kind::Directory)));
     let lacks_contents = match is_directory {
-        true => has_lost_power(engine) && engine.store.lacks_object(&gfid),
+        true => has_lost_power(engine) && engine.store.lacks_object(&gfid) || engine.store.may_have_lost_names(&gfid),
         false => engine.store.lacks_data(&gfid, content),
     };
     changed.extend((lacks_contents || engine.store.says_gone(content)).then(|| all_data(gfid)));

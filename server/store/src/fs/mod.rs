@@ -230,7 +230,7 @@ path_calls! {
 mod unchecked {
     #[cfg(any(test, feature = "simulated"))]
     use super::disk;
-    use super::{Arg, File, Result, identity, linux};
+    use super::{Arg, File, Result, anchors, identity, linux};
 
     file_calls! {
         identity;

@@ -180,11 +180,19 @@ pub async fn lookup(volume: &Volume, ask: Ask, parent: ObjectRef, name: &Name) -
             Ok(FopReply { attr: Some(attr), ..done(ask.asker.request) })
         }
         Seen::Absent(_) => {
+            refuse_incomplete(volume, parent.gfid, name)?;
             let is_known = !volume.is_here(parent.home) && is_alive_here(volume, parent, name)?;
             let parent = if is_known { None } else { Some(directory(volume, parent).await?) };
             Ok(FopReply { parent, ..FopReply::failed(ask.asker.request, Errno::ENOENT) })
         }
     }
+}
+
+/// EIO if the name's dentry set has only a stand-in for the directory, which may have lost the name.
+fn refuse_incomplete(volume: &Volume, parent: Gfid, name: &Name) -> Result<(), Stop> {
+    let mut state = volume.lock();
+    let set = state.dentry_set(&parent, name);
+    if state.is_here(set) { Ok(state.set(set)?.store().refuse_stand_in(&parent)?) } else { Ok(()) }
 }
 
 /// A name has led to an object that is not there. That is damage, which its home reports, unless it was removed just now:

@@ -49,8 +49,7 @@ impl UnreadableNames {
         }
         if is_directory {
             match self.look_elsewhere(volume, &name).await {
-                Ok(Some(Seen::Found(found))) if found.object.home != self.set => return Ok(None),
-                Ok(Some(Seen::Absent(_))) => return Ok(None),
+                Ok(Seen::Found(found)) if found.object.home != self.set => return Ok(None),
                 Ok(_) => {}
                 Err(Stop::Failed(error)) if is_damage(error) => {}
                 Err(stop) => return Err(stop),
@@ -61,13 +60,11 @@ impl UnreadableNames {
     }
 
     /// What the other sets know of a name. This brick may only have a copy of their directory under it.
-    async fn look_elsewhere(&self, volume: &Volume, name: &Name) -> Result<Option<Seen>, Stop> {
+    async fn look_elsewhere(&self, volume: &Volume, name: &Name) -> Result<Seen, Stop> {
         let claim = volume.lock().set(self.set)?.store().claim(&self.directory, name.as_bytes())?;
         match claim {
-            // A claim that its home denies says nothing about what this brick has.
-            Some(claim) => Ok(Some(lookup::confirm(volume, self.directory, name, claim, 0).await?)
-                .filter(|seen| matches!(seen, Seen::Found(_)))),
-            None => lookup::see(volume, self.directory, name, false).await.map(Some),
+            Some(claim) => lookup::confirm(volume, self.directory, name, claim, 0).await,
+            None => lookup::see(volume, self.directory, name, false).await,
         }
     }
 }

@@ -17,12 +17,12 @@ pub(in crate::posix) mod target;
 use super::digest::quietly;
 use super::object::{self, ObjectState};
 use super::{PosixStore, entry};
-use crate::BrickStore as _;
 use crate::condition::BrickCondition as _;
 use crate::fs;
 use crate::posix::{errno, open_dir};
-use crate::unreadable::{Gap, News, UnreadableStore, gfid_for_name, is_damage};
+use crate::unreadable::{Gap, KnownUnreadable, News, UnreadableStore, gfid_for_name, is_damage};
 use crate::walker::{Detour, Detours};
+use crate::{BrickStore as _, DEPTH_MAX};
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
@@ -114,6 +114,20 @@ pub(super) fn has_stand_in(store: &mut PosixStore, gfid: &Gfid) -> bool {
     matches!(quietly(store, |store| object::record_here(store, gfid)), Ok(Some((meta, _))) if meta.is_stand_in())
 }
 
+/// Whether a directory seems absent only because a stand-in has replaced one above it.
+fn is_cut_off(store: &mut PosixStore, gfid: &Gfid) -> bool {
+    let mut at = *gfid;
+    for _ in 0..DEPTH_MAX {
+        let has_place = store.unreadable.register.is_used() && !store.parked_dirs.contains(&at);
+        let Some(Ok(Some((parent, _)))) = has_place.then(|| store.dir_place(&at)) else { break };
+        if store.dir(&parent).is_ok() {
+            return has_stand_in(store, &parent);
+        }
+        at = parent;
+    }
+    false
+}
+
 /// Whether a state is that of a stand-in.
 pub(super) fn is_stand_in(state: &ObjectState) -> bool {
     Meta::decode(&state.record).is_ok_and(|meta| meta.is_stand_in())
@@ -141,7 +155,10 @@ fn probe_object(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
 impl UnreadableStore for PosixStore {
     fn refuse_stand_in(&mut self, gfid: &Gfid) -> Result<(), Errno> {
         let cached = self.metas.peek(gfid).map(Meta::is_stand_in);
-        let read = |store: &mut PosixStore| store.meta(gfid).is_ok_and(|meta| meta.is_stand_in());
+        let read = |store: &mut PosixStore| match store.meta(gfid) {
+            Err(Errno::ESTALE) => is_cut_off(store, gfid),
+            meta => meta.is_ok_and(|meta| meta.is_stand_in()),
+        };
         if cached.unwrap_or_else(|| quietly(self, read)) { Err(Errno::EIO) } else { Ok(()) }
     }
 
@@ -151,6 +168,11 @@ impl UnreadableStore for PosixStore {
             Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => probe_object(store, gfid),
         });
         probed.is_err_and(is_damage)
+    }
+
+    fn may_have_lost_names(&mut self, dir: &Gfid) -> bool {
+        let has_had_damage = self.unreadable.register.is_used();
+        has_had_damage && super::lacks_object(self, dir) || self.is_unreadable(&Key::Object { gfid: *dir })
     }
 
     fn is_foreign(&mut self, key: &Key) -> bool {
@@ -170,7 +192,8 @@ impl UnreadableStore for PosixStore {
 
     fn note_directory_error(&mut self, dir: &Gfid, error: Errno) {
         // If the directory cannot even be opened, `register` has it, and a heal can replace it.
-        if register::is_read_error(error) && self.dir(dir).is_ok() && gaps::is_local(self, error) {
+        let is_in_blocks = self.dir(dir).is_ok() && self.refuse_stand_in(dir).is_ok();
+        if is_in_blocks && register::is_read_error(error) && gaps::is_local(self, error) {
             self.note_needs_fsck();
         }
     }
@@ -219,6 +242,14 @@ impl UnreadableStore for PosixStore {
 
     fn needs_fsck(&self) -> bool {
         self.unreadable.needs_fsck
+    }
+
+    fn known_unreadable(&self) -> KnownUnreadable {
+        register::known(self)
+    }
+
+    fn recheck_unreadable(&mut self, known: &KnownUnreadable) {
+        register::recheck(self, known);
     }
 
     fn take_news(&mut self) -> News {

@@ -1,7 +1,8 @@
 //! Knows the paths of a brick's stand-ins and unreadable names.
 //!
 //! `.brickfs/stand-ins/<gfid>` is a symlink with the last known place of a stand-in. It is only a hint: the flag in the record
-//! decides, lookups correct the place, and `paths` deletes outdated links. Unreadable names and objects are kept in memory.
+//! decides, lookups correct the place, and `paths` deletes outdated links. Unreadable names and objects are kept in
+//! memory, and the node stores the first of them with the brick's other reports.
 
 use super::super::{PosixStore, look, object, peek_name, walk};
 use super::{is_part, rebuild, source};
@@ -12,7 +13,7 @@ use crate::fs::{self, File};
 use crate::posix::apply::{put_symlink, unless};
 use crate::posix::records::{dir_handle_text, read_dir_handle};
 use crate::posix::{ReadError, open_dir, read_names};
-use crate::unreadable::is_damage;
+use crate::unreadable::{KnownUnreadable, UnreadableStore as _, is_damage};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -25,6 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const DIR: &str = "stand-ins";
 /// The unreadable names that are remembered, and the links that one call of `paths` reads.
 const NAMES_MAX: usize = 1_024;
+/// The names that survive a restart, and as many objects.
+const STORED_MAX: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Register {
@@ -159,6 +162,32 @@ pub(in crate::posix) fn forget(store: &mut PosixStore, key: &Key) {
         Key::Object { gfid } | Key::Touch { gfid } | Key::Data { gfid, .. } => format!("object {gfid}: "),
     };
     store.damage.retain(|line| !line.starts_with(&start));
+}
+
+/// See `UnreadableStore::known_unreadable`.
+pub(super) fn known(store: &PosixStore) -> KnownUnreadable {
+    let Register { unreadable, objects, .. } = &store.unreadable.register;
+    KnownUnreadable {
+        names: unreadable.iter().take(STORED_MAX).cloned().collect(),
+        objects: objects.iter().take(STORED_MAX).map(|(gfid, path)| (*gfid, path.clone())).collect(),
+    }
+}
+
+/// See `UnreadableStore::recheck_unreadable`. A bad sector can take seconds, so the check ends at the first error of each kind.
+pub(super) fn recheck(store: &mut PosixStore, KnownUnreadable { names, objects }: &KnownUnreadable) {
+    let entry = |(parent, name): &(Gfid, Vec<u8>)| Key::Entry { parent: *parent, name: name.clone() };
+    let first = names.iter().position(|it| store.is_unreadable(&entry(it)));
+    let known = &mut store.unreadable.register.unreadable;
+    match first {
+        Some(first) => known.extend(names[first..].iter().cloned()),
+        None => known.clear(),
+    }
+    let first = objects.iter().position(|(gfid, _)| store.is_unreadable(&Key::Object { gfid: *gfid }));
+    let known = &mut store.unreadable.register.objects;
+    match first {
+        Some(first) => known.extend(objects[first..].iter().cloned()),
+        None => known.clear(),
+    }
 }
 
 /// See `UnreadableStore::unreadable_paths`.

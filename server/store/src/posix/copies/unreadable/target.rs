@@ -32,7 +32,7 @@ pub(in super::super) fn take_stand_in(store: &mut PosixStore, gfid: &Gfid, sent:
     let Some(mut own) = object::read_object(store, gfid)? else { return put(store, gfid, sent) };
     let decode = |state: &ObjectState| Meta::decode(&state.record).map_err(|_| Errno::EPROTO);
     let (mut meta, sent_meta) = (decode(&own)?, decode(&sent)?);
-    let is_made_up = sent_meta.btime == MADE_UP;
+    let is_made_up = sent_meta.btime == MADE_UP || sent_meta.is_placeholder();
     match meta.kind {
         Kind::Directory if sent_meta.kind == meta.kind && (meta.is_placeholder() || !is_made_up) => {
             return put(store, gfid, sent);
@@ -159,7 +159,8 @@ fn clear_file(store: &mut PosixStore, gfid: &Gfid) -> Result<bool, Errno> {
     store.checksums.delete(gfid, || rebuild::discard(store, &store.handles, path.as_bytes())).map(|()| true)
 }
 
-/// Makes an unreachable directory reachable, or else forgets it so that the heal creates it anew.
+/// Makes an unreachable directory reachable, or else replaces it with a placeholder for the heal to fill. That is flagged,
+/// because this heal may bring only a directory below it.
 fn clear_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<bool, Errno> {
     let key = Key::Object { gfid: *gfid };
     if *gfid == Gfid::ROOT || !store.is_unreadable(&key) {
@@ -167,7 +168,10 @@ fn clear_dir(store: &mut PosixStore, gfid: &Gfid) -> Result<bool, Errno> {
     }
     source::restore_dir_records(store, gfid)?;
     if store.dir(gfid).is_err_and(is_damage) {
+        register::add(store, gfid)?;
         store.forget_dir(gfid)?;
+        place::ensure_parent(store, gfid)?;
+        store.rewrite_meta(gfid, |meta| meta.flags |= IS_STAND_IN)?;
     }
     Ok(true)
 }
