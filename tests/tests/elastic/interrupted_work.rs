@@ -66,6 +66,26 @@ fn a_check_whose_client_died_with_its_node_still_reports_its_result() {
 }
 
 #[test]
+fn a_heal_from_a_named_brick_overwrites_nothing_after_its_client_and_its_node_were_killed() {
+    case(MOUNT, |case| {
+        let mut pool = start_without_checksums(case, 2, IMAGE)?;
+        pool.volume("set", &["min-in-sync", "1"])?.ok()?;
+        rot(&pool, 0, 255 * MIB)?;
+        let wrong = brick_on(1, &pool.path(0, 0));
+        let mut heal = run_halfway(&pool, &["heal", VOLUME, "full", "--from", &wrong], POSITION, |mut it| it.spawn())??;
+        heal.kill()?;
+        heal.wait()?;
+        pool.nodes.kill(1)?;
+        start_at_full_speed(&mut pool, 1)?;
+        let has_finished = || pool.nodes.log(1).contains("the interrupted comparison has finished");
+        eventually("the comparison has finished", 2 * PATIENCE, has_finished)?;
+        run_in(&pool.path(0, 1), "yes | head -c 256M | cmp - image")?;
+        ensure!(has_problem(&pool, "replicas-differ")?);
+        Ok(())
+    });
+}
+
+#[test]
 fn a_check_of_a_set_that_is_known_to_differ_continues_at_its_position() {
     case(MOUNT, |case| {
         let mut pool = start_without_checksums(case, 2, IMAGE)?;

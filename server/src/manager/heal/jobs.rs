@@ -223,7 +223,7 @@ fn start(jobs: &Jobs, asker: Asker, volume: Arc<VolumeState>, plan: Plan, is_res
     let started = jobs.begin(plan.number, &name, job, move |job| {
         plan.save(&notes, id);
         let ready = if is_resumed { await_own_bricks(&asker, id, job) } else { Ok(volume) };
-        let result = ready.and_then(|volume| compare(&asker, &volume, &plan, job));
+        let result = ready.and_then(|volume| compare(&asker, &volume, &confirmed(&plan, job)?, job));
         if asker.is_serving() {
             Plan::remove(&notes, id);
         }
@@ -235,6 +235,20 @@ fn start(jobs: &Jobs, asker: Asker, volume: Arc<VolumeState>, plan: Plan, is_res
         result
     });
     started.map(drop)
+}
+
+/// The plan to run. A heal from a brick that the operator has named continues only if its client still waits, because the
+/// operator may have interrupted it on purpose.
+fn confirmed(plan: &Plan, job: &Job) -> anyhow::Result<Plan> {
+    while plan.is_named && job.is_orphan.load(Ordering::SeqCst) {
+        if lock(&job.asked_at).elapsed() > job.patience {
+            tracing::warn!("the client of an interrupted 'heal full --from' is gone, so it continues as 'heal check'");
+            return Ok(Plan { action: HealAction::Check, ..plan.clone() });
+        }
+        job.note(|now| now.doing = Some("waiting for its client".to_owned()))?;
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    Ok(plan.clone())
 }
 
 /// Waits until this node's bricks are back in sync, because a comparison would leave them out. Returns the volume as it is then.
