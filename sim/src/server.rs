@@ -54,7 +54,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct Server {
     pub volume: Volume,
-    ways: Ways,
+    pub ways: Ways,
     exports: Exports,
     changes: broadcast::Sender<()>,
     cluster: Arc<Cluster>,

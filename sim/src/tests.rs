@@ -194,7 +194,7 @@ fn mistakes_with_queued_changes_are_found() {
         || (0..SEARCHED_SEEDS).filter(|seed| Scenario::of(*seed).has_writeback && !Scenario::of(*seed).loses_power());
     for (mistake, known, symptom) in [
         (ClientMistake::ReturnsPermitEarly, 1, "another client misses"),
-        (ClientMistake::FsyncSkipsBacklog, 28, "a sync has succeeded without the queued"),
+        (ClientMistake::FsyncSkipsBacklog, 158, "a sync has succeeded without the queued"),
     ] {
         assert_shown(Scenario::of, known, seeds(), |it| mistake.during(|| run(it)), symptom);
     }
@@ -207,7 +207,7 @@ fn a_reply_before_the_backups_have_the_effect_is_found() {
 
 #[test]
 fn a_backup_that_drops_results_is_found() {
-    assert_found(Mistake::BackupDropsResult, 12, "did not run exactly once");
+    assert_found(Mistake::BackupDropsResult, 8, "did not run exactly once");
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn a_new_primary_that_ignores_transactions_is_found() {
 
 #[test]
 fn a_redo_that_trusts_an_interrupted_append_is_found() {
-    assert_found(Mistake::RedoTrustsAppend, 223, "did not run exactly once");
+    assert_found(Mistake::RedoTrustsAppend, 72, "did not run exactly once");
 }
 
 #[test]
@@ -232,7 +232,7 @@ fn a_crash_that_makes_rot_valid_is_found() {
 
 #[test]
 fn a_heal_that_overwrites_the_last_good_copy_is_found() {
-    assert_found(Mistake::HealOverwritesGoodCopy, 14, LAST_COPY_IS_DESTROYED);
+    assert_found(Mistake::HealOverwritesGoodCopy, 2, LAST_COPY_IS_DESTROYED);
 }
 
 #[test]

@@ -8,7 +8,7 @@
 //! | damage | a heal replaces the object, or an operator's comparison finds the replicas equal (`clear`) |
 //! | an unreadable name or inode | a heal replaces it, or it can be read again |
 //! | a read error | such a comparison has read everything |
-//! | damaged directories | the file system is mounted anew, which makes a check of its names due |
+//! | damaged directories | such a comparison has listed them, or the file system is mounted anew, which makes a check of its names due |
 //! | losses | never, because equal replicas say nothing about what all of them lack |
 //!
 //! All of them end when the brick is reset or replaced, and when an operator stops the volume (`acknowledge`).
@@ -33,6 +33,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 const LOSSES_MAX: usize = 100;
+/// The test of a dying disk can hold the shard's lock for a device timeout, so one that has failed is repeated rarely.
+const RETEST_AFTER: Duration = Duration::from_secs(600);
 
 /// A node has two replicas of a set while one replaces the other. A brick without replicas does not know its ID.
 type Key = (VolumeId, SetId, Option<BrickId>);
@@ -70,6 +72,8 @@ struct Entry {
     saved_traces: Option<Traces>,
     /// The brick's `damage_count`, and when it was seen to change.
     last_damage: (u64, Instant),
+    /// When the disk last failed the test after a read error.
+    failed_test_at: Option<Instant>,
     is_acknowledged: bool,
     has_warned: bool,
 }
@@ -151,6 +155,7 @@ impl Reports {
             traces,
             saved_traces: traces,
             last_damage: (engine.disk().damage_count(), Instant::now()),
+            failed_test_at: None,
             is_acknowledged: false,
             has_warned: false,
         };
@@ -165,15 +170,21 @@ impl Reports {
     /// Copies the reports of an open brick. After a new read error, this tests the disk.
     pub(crate) fn keep(&self, volume: VolumeId, engine: &SetEngine) {
         let key = key_of(volume, engine);
-        let known = self.lock().get(&key).map(|it| (it.report.read_error, it.traces.is_some()));
-        let Some((known_error, is_check_due)) = known else { return };
+        let known = self.lock().get(&key).map(|it| (it.report.read_error, it.traces.is_some(), it.failed_test_at));
+        let Some((known_error, is_check_due, mut failed_test_at)) = known else { return };
         // A file system that has shut down fails all reads, which says nothing about its files.
-        let is_working = || !engine.has_failed() && engine.disk().check_disk().is_ok();
+        let mut is_working = || {
+            if engine.has_failed() || failed_test_at.is_some_and(|at| at.elapsed() < RETEST_AFTER) {
+                return false;
+            }
+            failed_test_at = engine.disk().check_disk().err().map(|_| Instant::now());
+            failed_test_at.is_none()
+        };
         let read_error = engine.read_error().first().filter(|_| known_error.is_some() || is_working());
         let traces = is_check_due.then(|| power_loss::traces(engine));
         let mut entries = self.lock();
         let Some(entry) = entries.get_mut(&key) else { return };
-        entry.traces = traces;
+        (entry.traces, entry.failed_test_at) = (traces, failed_test_at);
         if entry.is_acknowledged {
             return;
         }
@@ -234,7 +245,7 @@ impl Reports {
     pub fn clear(&self, volume: VolumeId, engine: &mut SetEngine, age: Duration) {
         self.keep(volume, engine);
         if self.lock().get(&key_of(volume, engine)).is_some_and(|it| it.last_damage.1.elapsed() > age) {
-            engine.store().forget_damage();
+            engine.store().forget_disproved_damage();
         }
         engine.read_error().forget_if_older(age);
         let known = engine.disk().known_unreadable();

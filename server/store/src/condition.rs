@@ -8,6 +8,9 @@ use brickfs_records::meta::Position;
 use brickfs_replication::space::FsLimits;
 use std::path::Path;
 
+/// Ends the lines of `BrickStore::report_lasting_damage`, also in the node's stored reports.
+pub(crate) const LASTING: &str = " ('heal check' does not clear this)";
+
 /// The part of a store that describes the brick's condition.
 pub trait BrickCondition {
     /// The brick directory. A replica keeps its small record files below it.
@@ -18,6 +21,8 @@ pub trait BrickCondition {
     fn damage(&self) -> &[String];
     /// Empties that list, after a comparison of the whole brick has healed all that it found.
     fn forget_damage(&mut self);
+    /// Withdraws what a comparison has disproved that has read everything and found the replicas equal.
+    fn forget_disproved_damage(&mut self);
     /// Puts the damage that was found before the brick was opened at the front of that list.
     fn restore_damage(&mut self, earlier: &[String]);
     /// How often damage was met since the brick was opened, including damage that was known.

@@ -237,6 +237,10 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + usage::UsageStore
     }
     /// Remembers that something of ours is damaged, for `volume status`.
     fn report_damage(&mut self, line: String);
+    /// The same for damage that equal replicas do not disprove.
+    fn report_lasting_damage(&mut self, line: String) {
+        self.report_damage(line + condition::LASTING);
+    }
 
     /// The copy that lies below a directory of the brick of `set` which is to be moved into `to`: it may still
     /// be where its directory was once (PROTOCOL 26). With where it lies.

@@ -88,7 +88,7 @@ pub trait UnreadableStore {
     /// Whether a key is the name of a file that BrickFS has not created.
     fn is_foreign(&mut self, key: &Key) -> bool;
     /// The names in a directory that may be directories, as far as it tells without their inodes.
-    fn subdirectory_names(&mut self, dir: &Gfid) -> Result<BTreeSet<Vec<u8>>, Errno>;
+    fn subdirectory_names(&mut self, dir: &Gfid) -> Result<Arc<BTreeSet<Vec<u8>>>, Errno>;
     /// Takes the error of a directory's listing.
     fn note_directory_error(&mut self, dir: &Gfid, error: Errno);
     /// As `HealStore::read_key`, except that what a stand-in lacks does not count as deleted.

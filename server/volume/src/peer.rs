@@ -5,6 +5,7 @@
 use super::peer_call::{Described, PeerCall, PeerReply};
 use super::rebalance::{Site, calls, late_claims, retired};
 use super::{Volume, quotas, snapshots};
+use crate::namespace::unreadable_names;
 use crate::namespace::{directories, listing, prefetch};
 use crate::recovery::{lost_and_found, transactions};
 use crate::replication;
@@ -24,7 +25,6 @@ use brickfs_set::transactions::participant::{Prepared, old_of};
 use brickfs_set::transactions::power_loss::Phase;
 use brickfs_set::transactions::{Context, OpenObjects, coordinator, outcome, participant, power_loss};
 use brickfs_set::{Look, SetEngine, Stop};
-use brickfs_store::unreadable::gfid_for_name;
 use brickfs_transport::round_trips::{self, Leg, RoundTrip};
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -438,11 +438,7 @@ fn make_copies(
 /// happened yet: its coordinator decides, and whoever holds the name knows of it.
 fn confirm(set: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<PeerReply, Stop> {
     if !set.store().bears(gfid, &place.parent(), &place.name)? {
-        // A stand-in for the directory may have lost the name, and one for the name has lost its gfid.
-        set.store().refuse_stand_in(&place.parent())?;
-        if set.store().bears(&gfid_for_name(&place.parent(), &place.name), &place.parent(), &place.name)? {
-            return Err(Errno::EIO.into());
-        }
+        unreadable_names::check_denial(set, gfid, place)?;
         return Ok(if set.held().may_give_back(gfid, place) { PeerReply::Busy } else { PeerReply::Attr(None) });
     }
     outside_names::note_seen(set, &place.parent(), gfid);

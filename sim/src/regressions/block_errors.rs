@@ -243,11 +243,25 @@ fn a_claimed_name_that_a_refill_could_not_read_does_not_look_deleted() {
 }
 
 #[test]
-fn a_file_that_was_put_on_the_brick_is_not_listed() {
+fn neither_a_file_that_was_put_on_the_brick_nor_the_lost_and_found_of_fsck_is_listed() {
     play_unchecked(volume(1, 1), |stage| {
         let dir = fill(stage);
         stage.cluster.nodes[0].disks.as_operator(|| fs::File::create(brick_path(0, 0).join("d/stray"))).unwrap();
         assert_eq!(list(stage, dir), Ok(all_files()));
+        let before = list(stage, ROOT).unwrap();
+        stage.cluster.nodes[0].disks.as_operator(|| fs::create_dir(brick_path(0, 0).join("lost+found"))).unwrap();
+        assert_eq!(list(stage, ROOT), Ok(before));
+    });
+}
+
+#[test]
+fn further_pages_with_unreadable_names_do_not_read_the_directory_again() {
+    play_unchecked(volume(1, 1), |stage| {
+        let dir = fill(stage);
+        _ = FILES.map(|name| bad_inode(stage, &format!("d/{name}")));
+        stage.take_counts(0);
+        assert_eq!(list(stage, dir), Ok(all_files()));
+        assert_eq!(stage.take_counts(0).entries, 2 * FILES.len() as u64);
     });
 }
 

@@ -107,6 +107,33 @@ fn a_read_error_is_kept_only_if_the_rest_of_the_disk_works() {
 }
 
 #[test]
+fn a_disk_that_has_failed_its_test_after_a_read_error_is_not_tested_every_second() {
+    play_unchecked(volume(1, 1), |stage| {
+        stage.fail_disk(0, 0, Some(Failure::Syncs));
+        with_engine(stage, |engine| engine.read_error().note(Errno::EIO));
+        stage.sleep(SAVED_AFTER_MS);
+        assert!(stage.take_counts(0).written_bytes > 0);
+        stage.sleep(20_000);
+        assert_eq!(stage.take_counts(0).written_bytes, 0);
+    });
+}
+
+#[test]
+fn a_comparison_clears_only_what_it_has_disproved() {
+    play_unchecked(volume(1, 2), |stage| {
+        with_engine(stage, |engine| {
+            engine.store().report_damage("a claim is damaged".to_owned());
+            engine.store().report_lasting_damage("an image lacks files".to_owned());
+            engine.store().note_needs_fsck();
+        });
+        stage.sleep(SAVED_AFTER_MS);
+        let (reports, volume) = (stage.process(0).server().unwrap().ways.reports.clone(), stage.map().id);
+        with_engine(stage, |engine| reports.clear(volume, engine, std::time::Duration::ZERO));
+        assert_eq!(faults(stage, 0), "an image lacks files ('heal check' does not clear this)");
+    });
+}
+
+#[test]
 fn a_record_of_damage_that_cannot_be_decoded_is_damage() {
     play_unchecked(volume(1, 1), |stage| {
         garble(stage, "reports");

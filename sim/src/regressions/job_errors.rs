@@ -63,6 +63,8 @@ fn a_sweep_reports_a_name_that_no_replica_can_read_and_a_rebalance_restores_it()
         assert!(damage.iter().any(|line| line.contains(entry.1) && line.contains("rebalance")), "{damage:?}");
         assert_eq!(stage.find(entry), Err(Errno(libc::EUCLEAN)));
         set_unreadable(stage, 0, file, false);
+        assert_eq!(stage.find(entry), Err(Errno::EIO));
+        assert!(stage.take_damage(0).concat().ends_with("run a rebalance"));
         stage.start_rebalance(&[]);
         stage.until_resized();
         assert_eq!(stage.find(entry).map(|found| found.gfid), Ok(file.gfid));

@@ -228,7 +228,7 @@ fn redo_one(set: &mut SetEngine, context: &Context, (tx, coordinator, all): Lost
         Err(Stop::Retry(_)) => Err(Stop::UNAVAILABLE),
         Err(error) => {
             let line = format!("cannot replay transaction {tx} of set {coordinator} after a power loss: {error}");
-            set.store.report_damage(line);
+            set.store.report_lasting_damage(line);
             Ok(())
         }
     }

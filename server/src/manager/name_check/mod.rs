@@ -213,7 +213,7 @@ impl Site {
             let outcome = block_on(images::check(&self.node, &images, image, (&job, self)));
             job.finish();
             if outcome? == images::Outcome::Incomplete {
-                self.with(|engine| engine.store().report_damage(images::describe_incomplete(image)))?;
+                self.with(|engine| engine.store().report_lasting_damage(images::describe_incomplete(image)))?;
                 self.save_reports()?;
             }
             self.check.advance(id, Some(Stage::Images(image.number)))?;

@@ -31,6 +31,11 @@ impl BrickCondition for PosixStore {
         self.damage.clear();
     }
 
+    fn forget_disproved_damage(&mut self) {
+        self.damage.retain(|line| line.ends_with(crate::condition::LASTING));
+        self.unreadable.forget_needs_fsck();
+    }
+
     fn restore_damage(&mut self, earlier: &[String]) {
         self.damage.retain(|line| !earlier.contains(line));
         self.damage.splice(..0, earlier.iter().cloned());

@@ -13,6 +13,7 @@ use brickfs_records::effect::{Claim, Old, Place};
 use brickfs_set::transactions::coordinator::TxState;
 use brickfs_set::transactions::participant;
 use brickfs_set::{Look, Stop};
+use brickfs_store::unreadable::gfid_for_name;
 
 /// A name that its dentry set has itself.
 fn native(gfid: Gfid, set: SetId, kind: Kind) -> Seen {
@@ -122,6 +123,14 @@ pub async fn confirm(
     name_changes: u64,
 ) -> Result<Seen, Stop> {
     ask_home(volume, parent, name, claim, name_changes).await?.ok_or(Stop::UNAVAILABLE)
+}
+
+/// Whether a claim is true. One that a sweep has made up for an unreadable name is not, although it gives lookups EIO.
+pub async fn is_true(volume: &Volume, parent: Gfid, name: &Name, claim: Claim) -> Result<bool, Stop> {
+    match confirm(volume, parent, name, claim, 0).await {
+        Err(Stop::Failed(Errno::EIO)) if claim.gfid == gfid_for_name(&parent, name.as_bytes()).0 => Ok(false),
+        seen => Ok(matches!(seen?, Seen::Found(_))),
+    }
 }
 
 /// `None`: a transaction has taken the name from the object and may be undone. If the dentry set has this claim all the

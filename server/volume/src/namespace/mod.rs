@@ -27,4 +27,4 @@ pub(crate) mod remove;
 pub(crate) mod rename;
 pub(crate) mod transaction;
 pub(crate) mod unnamed;
-mod unreadable_names;
+pub(crate) mod unreadable_names;

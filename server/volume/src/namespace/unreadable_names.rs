@@ -1,4 +1,4 @@
-//! Lists the names whose inodes or records a brick cannot read (PROTOCOL 34).
+//! Keeps the names whose inodes or records a brick cannot read from looking deleted (PROTOCOL 34).
 //!
 //! As on a local file system, such a name is listed and its lookup fails. A program then reports an error for that name, still
 //! reaches all others, and takes none for deleted.
@@ -6,22 +6,25 @@
 use super::lookup::{self, Seen};
 use crate::Volume;
 use brickfs_common::attr::Kind;
+use brickfs_common::errno::Errno;
 use brickfs_common::fop::DirEntry;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::leases::LeaseKey;
 use brickfs_common::name::Name;
+use brickfs_records::effect::Place;
 use brickfs_replication::key::Key;
-use brickfs_set::Stop;
 use brickfs_set::leases::recalls;
+use brickfs_set::{SetEngine, Stop};
 use brickfs_store::unreadable::{gfid_for_name, is_damage};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// What one page of a listing knows once it has met an unreadable name.
 pub(super) struct UnreadableNames {
     set: SetId,
     directory: Gfid,
     /// The directory's own blocks have these, so they need no inode.
-    subdirectories: BTreeSet<Vec<u8>>,
+    subdirectories: Arc<BTreeSet<Vec<u8>>>,
 }
 
 impl UnreadableNames {
@@ -42,8 +45,9 @@ impl UnreadableNames {
     pub async fn entry(&self, volume: &Volume, name: Name, cookie: u64) -> Result<Option<DirEntry>, Stop> {
         let (parent, bytes) = (self.directory, name.as_bytes());
         let is_directory = self.subdirectories.contains(bytes);
-        // A directory without a record may be one of the volume that has lost it, so it counts.
-        if !is_directory && volume.lock().set(self.set)?.store().is_foreign(&Key::Entry { parent, name: bytes.into() })
+        // Any other directory without a record may be one of the volume that has lost it, so it counts.
+        let may_be_foreign = !is_directory || (parent, bytes) == (Gfid::ROOT, b"lost+found");
+        if may_be_foreign && volume.lock().set(self.set)?.store().is_foreign(&Key::Entry { parent, name: bytes.into() })
         {
             return Ok(None);
         }
@@ -67,4 +71,22 @@ impl UnreadableNames {
             None => lookup::see(volume, self.directory, name, false).await,
         }
     }
+}
+
+/// Fails if a home must not deny that its object bears a name, because damage has separated the two.
+pub(crate) fn check_denial(engine: &mut SetEngine, gfid: &Gfid, place: &Place) -> Result<(), Stop> {
+    let (parent, name) = (place.parent(), &place.name[..]);
+    // A stand-in for the directory may have lost the name, and one for the name has lost its gfid.
+    engine.store().refuse_stand_in(&parent)?;
+    let made_up = gfid_for_name(&parent, name);
+    if engine.store().bears(&made_up, &parent, name)? {
+        return Err(Errno::EIO.into());
+    }
+    // A sweep has made up the claim, and the name has become readable since.
+    if *gfid == made_up && engine.native(&parent, name)?.is_some() {
+        let path = engine.store().shown_path(&parent, name);
+        engine.store().report_damage(format!("{path} was unreadable during a layout change: run a rebalance"));
+        return Err(Errno::EIO.into());
+    }
+    Ok(())
 }

@@ -57,8 +57,7 @@ pub(super) async fn install(
     claim: Claim,
 ) -> Result<(), Stop> {
     let place = Place::new(parent, name);
-    let is_true =
-        async |claim| Ok::<_, Stop>(matches!(lookup::confirm(volume, parent, name, claim, 0).await?, Seen::Found(_)));
+    let is_true = async |claim| lookup::is_true(volume, parent, name, claim).await;
     for _ in 0..ATTEMPTS_MAX {
         let (old, _) = lookup::see_elsewhere(volume, owner, parent, name).await?;
         match old {

@@ -106,7 +106,7 @@ async fn rescue(volume: &Volume, set: SetId, meta: &Meta) -> Result<Option<usize
         Err(Stop::Failed(Errno::EACCES)) => {
             let handle = handle_path(&meta.gfid);
             let line = format!(".brickfs/handles/{handle} has lost its name, and lost+found is not private to root");
-            volume.lock().set(set)?.store().report_damage(line);
+            volume.lock().set(set)?.store().report_lasting_damage(line);
             Ok(Some(0))
         }
         rescued => Ok(rescued?.map(|()| 1)),

@@ -354,7 +354,7 @@ async fn displace(volume: &Volume, set: SetId, place: Place, meta: &Meta, pass: 
             let store = state.set(set)?.store();
             let path = store.shown_path(&place.parent(), &place.name);
             let goal = if is_worth_it { " to lost+found" } else { "" };
-            store.report_damage(format!(
+            store.report_lasting_damage(format!(
                 "{path}: {} has lost its parent directory and cannot be moved{goal}: {error}",
                 meta.gfid
             ));
@@ -440,7 +440,7 @@ async fn mend_name(volume: &Volume, set: SetId, dir: Gfid, text: Vec<u8>, pass: 
     let own = Claim { gfid: meta.gfid.0, home: set };
     let is_hidden = match old {
         Old::Claim(claim) if claim == own => return Ok(0),
-        Old::Claim(claim) => matches!(lookup::confirm(volume, dir, &name, claim, 0).await?, Seen::Found(_)),
+        Old::Claim(claim) => lookup::is_true(volume, dir, &name, claim).await?,
         Old::Native(..) => true,
         Old::Absent => false,
     };

@@ -19,7 +19,7 @@ use super::object::{self, ObjectState};
 use super::{PosixStore, entry};
 use crate::condition::BrickCondition as _;
 use crate::fs;
-use crate::posix::{errno, open_dir};
+use crate::posix::{errno, open_beneath};
 use crate::unreadable::{Gap, KnownUnreadable, News, UnreadableStore, gfid_for_name, is_damage};
 use crate::walker::{Detour, Detours};
 use crate::{BrickStore as _, DEPTH_MAX};
@@ -32,7 +32,7 @@ use brickfs_records::meta::{IS_STAND_IN, Meta};
 use brickfs_replication::heal::verdict::{METADATA, STAND_IN, UNREADABLE};
 use brickfs_replication::key::Key;
 use bytes::Bytes;
-use rustix::fs::FileType;
+use rustix::fs::{FileType, OFlags};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -56,12 +56,25 @@ pub(in crate::posix) struct Unreadable {
     hides_orphans: bool,
     hides_transactions: bool,
     news: News,
+    subdirectories: Option<Subdirectories>,
+}
+
+/// The last result of `subdirectory_names`. Each page of a large listing may ask again.
+struct Subdirectories {
+    /// The directory and its ctime.
+    version: (Gfid, i64, u64),
+    names: Arc<BTreeSet<Vec<u8>>>,
 }
 
 impl Unreadable {
     /// Requests a comparison of the replicas, which starts once all are in sync.
     pub fn request_comparison(&mut self) {
         self.news.may_differ = true;
+    }
+
+    /// All directories have turned out to be readable. What could not be loaded at the opening still needs a repair.
+    pub fn forget_needs_fsck(&mut self) {
+        self.needs_fsck &= self.hides_orphans || self.hides_transactions;
     }
 
     /// The place of a directory whose handle cannot be read.
@@ -179,15 +192,21 @@ impl UnreadableStore for PosixStore {
         matches!(key, Key::Entry { parent, name } if source::is_foreign(self, parent, name))
     }
 
-    fn subdirectory_names(&mut self, dir: &Gfid) -> Result<BTreeSet<Vec<u8>>, Errno> {
+    fn subdirectory_names(&mut self, dir: &Gfid) -> Result<Arc<BTreeSet<Vec<u8>>>, Errno> {
+        let listing = open_beneath(&*self.dir(dir)?, ".", OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOATIME)?;
+        let stat = fs::fstat(&listing).map_err(errno)?;
+        let version = (*dir, stat.st_ctime, stat.st_ctime_nsec);
+        if let Some(last) = self.unreadable.subdirectories.as_ref().filter(|last| last.version == version) {
+            return Ok(last.names.clone());
+        }
         let mut names = BTreeSet::new();
-        for entry in fs::entries(open_dir(&*self.dir(dir)?, b".")?).map_err(errno)? {
+        for entry in fs::entries(listing).map_err(errno)? {
             let entry = entry.map_err(errno)?;
             if matches!(entry.kind, FileType::Directory | FileType::Unknown) {
                 names.insert(entry.name);
             }
         }
-        Ok(names)
+        Ok(self.unreadable.subdirectories.insert(Subdirectories { version, names: Arc::new(names) }).names.clone())
     }
 
     fn note_directory_error(&mut self, dir: &Gfid, error: Errno) {
