@@ -200,6 +200,22 @@ fn a_heal_below_an_unreadable_directory_leaves_nothing_that_looks_empty() {
 }
 
 #[test]
+fn a_source_that_cannot_list_the_handle_of_a_directory_does_not_have_it_deleted() {
+    play_unchecked(volume(1, 2), |stage| {
+        let dir = fill(stage);
+        stage.kill(1);
+        stage.run(Fop::SetAttr { object: dir, set: SetAttr { perm: Some(0o700), ..SetAttr::default() } });
+        stage.create((ROOT, "last"));
+        bad_block(stage, &format!(".brickfs/handles/{}.d", handle_path(&dir.gfid)));
+        stage.restart(0);
+        stage.boot(1);
+        until_whole(stage);
+        stage.kill(0);
+        assert_eq!((stage.find((ROOT, "d")), list(stage, dir)), (Ok(dir), Ok(all_files())));
+    });
+}
+
+#[test]
 fn a_name_that_no_replica_can_read_is_listed_and_gives_an_error() {
     play_unchecked(failing_with(Errno::ENODATA, volume(1, 2)), |stage| {
         let dir = fill(stage);

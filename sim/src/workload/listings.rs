@@ -115,6 +115,8 @@ async fn damage(cluster: &Cluster, tree: &[Directory]) {
 async fn check(cluster: &Cluster, mount: &Mount, Directory { object, path, names }: &Directory) {
     match mount.list(*object, cluster.is_one_in(2)).await {
         Ok(mut listed) => {
+            // A recovery scan moves the files there whose names no replica can read.
+            listed.retain(|name| name != "lost+found");
             listed.sort_unstable();
             if let Some(name) = names.iter().find(|name| !listed.iter().any(|it| it == *name)) {
                 cluster.fail(format!("{NAME_IS_MISSING} /{path}{name}"));

@@ -100,6 +100,10 @@ pub(super) fn state_of(store: &PosixStore, gfid: &Gfid) -> Option<Content> {
     if let Ok(tx @ Some(_)) = tx {
         return Some(Content::Object(Box::new(ObjectContent { object: None, tx })));
     }
+    if handle == Err(Sys::NOENT) && store.dir_place(gfid).is_err() && !parts::is_filed(store, gfid) {
+        // The damaged block may hide the handle of a directory, which the replica must not delete.
+        return Some(Content::UnknownObject(vec![Gap::Parts]));
+    }
     if handle != Err(Sys::NOENT) || parts::is_filed(store, gfid) {
         // Only a directory has claims, so a file must not stand in for it.
         return (claims == Ok(true)).then(|| Content::UnknownObject(vec![Gap::Parts]));
@@ -124,7 +128,11 @@ pub(in super::super) fn take(store: &mut PosixStore, gfid: &Gfid, gaps: &[Gap]) 
             let is_orphan = state.is_orphan || gaps.contains(&Gap::Orphans);
             target::take_stand_in(store, gfid, ObjectState { is_orphan, ..state })
         }
-        Some(_) => Ok(()),
+        Some(_) => {
+            // It may have missed changes.
+            store.unreadable.request_comparison();
+            Ok(())
+        }
         None => {
             let own = if gaps.contains(&Gap::Transactions) { store.tx_records.read_tx(gfid)? } else { None };
             // Even an empty state keeps the claims.
