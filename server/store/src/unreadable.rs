@@ -91,6 +91,8 @@ pub trait UnreadableStore {
     fn subdirectory_names(&mut self, dir: &Gfid) -> Result<Arc<BTreeSet<Vec<u8>>>, Errno>;
     /// Takes the error of a directory's listing.
     fn note_directory_error(&mut self, dir: &Gfid, error: Errno);
+    /// Takes the error of a walk over the brick's handles, or of the listing of a directory that is open.
+    fn note_listing_error(&mut self, error: Errno);
     /// As `HealStore::read_key`, except that what a stand-in lacks does not count as deleted.
     fn read_for_heal(&mut self, key: &Key, max_bytes: usize) -> Result<(Key, Bytes), Errno>;
     /// The best state that can be sent for an unreadable key. A name may lead to one of the `unsent` objects.

@@ -2,6 +2,7 @@
 //! script causes the decisive faults itself. Where a script asserts nothing, the oracle detects the bug.
 
 mod block_errors;
+mod damaged_directories;
 mod durable_reports;
 mod heal_costs;
 mod heals;

@@ -38,7 +38,7 @@ mod retried_writes;
 mod sabotage;
 mod scrubs;
 mod set_aside;
-mod snapshots;
+pub(crate) mod snapshots;
 mod support;
 mod syncs;
 mod torn_changes;

@@ -74,14 +74,25 @@ impl Session {
             self.asker.ask_all(&now, bricks, &question);
         }
     }
+
+    /// Ends the session, and returns the bricks that report damaged directories.
+    pub fn end(&mut self) -> Vec<BrickId> {
+        let (Ok(now), Ok(question)) = (self.asker.set_now(self.set.0, self.set.1), self.question(Ask::End)) else {
+            return Vec::new();
+        };
+        // A brick that has left may hang. Its session expires.
+        let asked = std::mem::take(&mut self.asked);
+        let bricks: Vec<BrickId> = now.set.in_sync.iter().copied().filter(|brick| asked.contains(brick)).collect();
+        let answers = self.asker.ask_all(&now, &bricks, &question);
+        let damaged =
+            bricks.into_iter().zip(answers).filter(|(_, it)| matches!(it, Ok(Answer::Step(Reply::Unreadable, _))));
+        damaged.map(|(brick, _)| brick).collect()
+    }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // A brick that has left may hang. Its session expires.
-        let in_sync = self.asker.set_now(self.set.0, self.set.1).map(|now| now.set.in_sync).unwrap_or_default();
-        let bricks: Vec<BrickId> = in_sync.into_iter().filter(|brick| self.asked.contains(brick)).collect();
-        self.tell(&bricks, Ask::End);
+        self.end();
     }
 }
 

@@ -4,6 +4,7 @@
 use super::Site;
 use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::cluster::elastic::{Amount, LISTED_TEXT_MAX_BYTES};
+use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_records::effect::Place;
 use brickfs_records::meta::Meta;
@@ -92,7 +93,7 @@ impl Walk {
                 Some(walker) => walker,
                 none => none.insert(site.with(|engine, _| Ok(Walker::new(engine.disk().path(), self.areas, from)))?),
             };
-            let objects = walker.step(AT_ONCE.get())?;
+            let objects = reported(site, walker.step(AT_ONCE.get()))?;
             walker.warm(&objects);
             self.objects = objects.into();
         }
@@ -115,7 +116,7 @@ impl Walk {
             ),
             none => none.insert(list(site, dir, after)?),
         };
-        let names = listing.step(AT_ONCE.get())?;
+        let names = reported(site, listing.step(AT_ONCE.get()))?;
         if names.is_none() {
             self.advance();
         }
@@ -164,6 +165,16 @@ impl Walk {
     pub fn homed(&mut self, site: Site<'_>) -> Result<Vec<Found>, Stop> {
         self.names(site)?.map_or(Ok(Vec::new()), |(dir, names)| self.look(site, dir, names))
     }
+}
+
+/// Lets the brick report the error of a listing, which has run without its store.
+fn reported<T>(site: Site<'_>, listed: Result<T, Errno>) -> Result<T, Stop> {
+    listed.or_else(|error| {
+        site.with(|engine, _| {
+            engine.store().note_listing_error(error);
+            Err(error.into())
+        })
+    })
 }
 
 /// The physical names of a directory that follow `after`; none if the directory is not here.

@@ -52,7 +52,7 @@ pub enum Ask {
     Load(u64),
     /// Saves or deletes the position of a run.
     Save(u64, Option<Position>),
-    /// Ends the session.
+    /// Ends the session: `Reply::Unreadable` if the brick reports damaged directories. Release 0.5.0 never says so.
     End,
 }
 
@@ -69,7 +69,7 @@ pub enum Reply {
     Position(Option<Position>),
     /// The listing has to start again.
     Lost,
-    /// The directory cannot be opened.
+    /// The directory cannot be opened, or see `Ask::End`.
     Unreadable,
     Done,
 }

@@ -45,6 +45,7 @@ struct Session {
     has_failed: bool,
     objects: Option<objects::Objects>,
     listing: Option<names::Listing>,
+    skips_damage: bool,
     search: Option<paths::Search>,
 }
 
@@ -80,9 +81,16 @@ impl Sessions {
             Purpose::Names => jobs.start_for(JobKind::Comparison, "names"),
             Purpose::Paths => jobs.start_for(JobKind::Comparison, "search for paths"),
         };
-        let (has_failed, objects, listing, search) = Default::default();
-        let session =
-            Arc::new(Mutex::new(Session { job, used_at: Instant::now(), has_failed, objects, listing, search }));
+        let (has_failed, objects, listing, skips_damage, search) = Default::default();
+        let session = Arc::new(Mutex::new(Session {
+            job,
+            used_at: Instant::now(),
+            has_failed,
+            objects,
+            listing,
+            skips_damage,
+            search,
+        }));
         table.push((key, session.clone()));
         Ok(session)
     }
@@ -134,7 +142,7 @@ impl Session {
                 let checksums = brick.with(|store| store.checksums().clone())?;
                 data(brick.scanner()?.spans(&gfid, from, &checksums)?)
             }
-            Ask::List(dir, page) => names::list(brick, &mut self.listing, dir, page)?,
+            Ask::List(dir, page) => names::list(brick, (&mut self.listing, &mut self.skips_damage), dir, page)?,
             Ask::Missing(dir, names) => Reply::Names(names::missing(brick, &dir, names::checked(names)?)?),
             Ask::Entries(dir, names) => {
                 job.count(names.len() as u64, 0);
@@ -162,7 +170,7 @@ impl Session {
             }
             Ask::End => {
                 job.finish();
-                Reply::Done
+                if brick.with(|store| store.needs_fsck()) == Ok(true) { Reply::Unreadable } else { Reply::Done }
             }
         })
     }

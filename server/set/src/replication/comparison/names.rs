@@ -37,8 +37,7 @@ fn try_open(brick: &mut impl Brick, dir: &Gfid) -> Result<Result<OpenDir, Errno>
     }
 }
 
-/// Succeeds if a listing has failed at damage on a working disk. The brick reports that, and its listings skip damage from
-/// now on. What they miss is found in those of the other replicas.
+/// Succeeds if a listing has failed at damage on a working disk. The brick reports that.
 pub(super) fn note_damage(brick: &mut impl Brick, error: Errno) -> Result<(), Stop> {
     let noted =
         brick.with(|store| (is_damage(error) && store.check_disk().is_ok()).then(|| store.note_needs_fsck()))?;
@@ -46,12 +45,18 @@ pub(super) fn note_damage(brick: &mut impl Brick, error: Errno) -> Result<(), St
 }
 
 /// Answers `Ask::List`, in the order of the disk.
-pub(super) fn list(brick: &mut impl Brick, kept: &mut Option<Listing>, dir: Gfid, number: u64) -> Result<Reply, Stop> {
+///
+/// Once a listing has failed at damage, the session's further ones skip it. What they miss is found in those of the other
+/// replicas. Each session has to meet the damage itself, or it would seem to have disproved the brick's report.
+pub(super) fn list(
+    brick: &mut impl Brick,
+    (kept, skips_damage): (&mut Option<Listing>, &mut bool),
+    dir: Gfid,
+    number: u64,
+) -> Result<Reply, Stop> {
     let mut names = match kept.take().filter(|listing| listing.dir == dir) {
         _ if number == 0 => match try_open(brick, &dir)? {
-            Ok(opened) => Names::new(dir, opened)
-                .with_claims(&brick.path()?)
-                .skipping_damage(brick.with(|store| store.needs_fsck())?),
+            Ok(opened) => Names::new(dir, opened).with_claims(&brick.path()?).skipping_damage(*skips_damage),
             Err(_) => return Ok(Reply::Unreadable),
         },
         Some(listing) if listing.number == number => return Ok(Reply::Names(kept.insert(listing).page.clone())),
@@ -60,7 +65,11 @@ pub(super) fn list(brick: &mut impl Brick, kept: &mut Option<Listing>, dir: Gfid
     };
     let page = match names.step(PAGE_NAMES.get()) {
         Ok(page) => page.unwrap_or_default(),
-        Err(error) => return note_damage(brick, error).map(|()| Reply::Lost),
+        Err(error) => {
+            note_damage(brick, error)?;
+            *skips_damage = true;
+            return Ok(Reply::Lost);
+        }
     };
     Ok(Reply::Names(kept.insert(Listing { dir, names, number, page }).page.clone()))
 }

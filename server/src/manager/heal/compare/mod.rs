@@ -224,6 +224,12 @@ impl Comparing {
         if let Some(age) = self.coverage.age().filter(|_| has_read_all && is_equal) {
             super::publish::intact(&self.asker, &self.now()?, age);
         }
+        if has_read_all && is_equal {
+            // A lookup may find the names that a listing of the brick cannot read, so the replicas seem equal.
+            let now = self.now()?;
+            let note = |brick| format!("{} has damaged directories: repair its file system", now.name(brick));
+            self.report.notes.extend(self.session.end().into_iter().map(note));
+        }
         Ok(self.report)
     }
 

@@ -44,6 +44,16 @@ impl Source for PosixStore {
     }
 }
 
+/// Lets the source report the error of a listing, which has run without its store.
+fn reported<T>(source: &mut impl Source, listed: Result<T, Errno>) -> Result<T, Errno> {
+    listed.or_else(|error| {
+        source.read(|store| {
+            store.note_listing_error(error);
+            Err(error)
+        })
+    })
+}
+
 enum Task {
     Begin,
     ListObjects(Box<Walker>),
@@ -207,7 +217,7 @@ impl TreeClone {
                 self.prepend([Task::ListObjects(walk(Area::ALL)), dirs].into_iter());
             }
             Task::ListObjects(mut walker) => {
-                let found = walker.step(LISTED_AT_ONCE.get())?;
+                let found = reported(source, walker.step(LISTED_AT_ONCE.get()))?;
                 // This bounds the ledger's memory. The last pass must not wait for a checkpoint, and lists nothing.
                 self.keep_up_checksums(Duration::ZERO, Checkpoint::IfLarge);
                 walker.warm(&found);
@@ -216,7 +226,7 @@ impl TreeClone {
                 self.prepend(objects.chain(walker.position().map(|_| Task::ListObjects(walker))));
             }
             Task::ListDirectories(mut walker) => {
-                let found = walker.step(LISTED_AT_ONCE.get())?;
+                let found = reported(source, walker.step(LISTED_AT_ONCE.get()))?;
                 walker.warm(&found);
                 self.progress = 0.75 + walker.progress() * 0.24;
                 let dirs = found.into_iter().map(|found| Task::OpenDirectory(found.gfid));
@@ -227,7 +237,7 @@ impl TreeClone {
                 self.tasks.push_front(Task::ListNames(gfid, Box::new(names)));
             }
             Task::ListNames(parent, mut listing) => {
-                let Some(names) = listing.step(LISTED_AT_ONCE.get())? else { return Ok(()) };
+                let Some(names) = reported(source, listing.step(LISTED_AT_ONCE.get()))? else { return Ok(()) };
                 listing.warm(&names);
                 let entries = names.into_iter().map(|name| Task::Copy(Key::Entry { parent, name }));
                 self.prepend(entries.chain([Task::ListNames(parent, listing)]));

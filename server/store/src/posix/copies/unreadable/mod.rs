@@ -212,7 +212,13 @@ impl UnreadableStore for PosixStore {
     fn note_directory_error(&mut self, dir: &Gfid, error: Errno) {
         // If the directory cannot even be opened, `register` has it, and a heal can replace it.
         let is_in_blocks = self.dir(dir).is_ok() && self.refuse_stand_in(dir).is_ok();
-        if is_in_blocks && register::is_read_error(error) && gaps::is_local(self, error) {
+        if is_in_blocks {
+            self.note_listing_error(error);
+        }
+    }
+
+    fn note_listing_error(&mut self, error: Errno) {
+        if register::is_read_error(error) && gaps::is_local(self, error) {
             self.note_needs_fsck();
         }
     }
@@ -257,6 +263,8 @@ impl UnreadableStore for PosixStore {
 
     fn note_needs_fsck(&mut self) {
         (self.unreadable.needs_fsck, self.unreadable.news.has_met_damage) = (true, true);
+        // A comparison does not clear damage that was met while it ran.
+        self.damage_count += 1;
     }
 
     fn needs_fsck(&self) -> bool {
