@@ -44,7 +44,7 @@ impl ImageDamage {
         let path = self.path.clone().unwrap_or_else(|| format!("<gfid:{}>", self.gfid));
         if self.missing {
             return format!(
-                "snapshot '{}': {path}: the file is missing (see 'Damaged data' in docs/snapshots.md)",
+                "snapshot '{}': {path}: the file is missing or unreadable (see 'Damaged data' in docs/snapshots.md)",
                 self.snapshot
             );
         }

@@ -33,7 +33,7 @@ pub enum Outcome {
     Intact,
     /// Nothing is damaged any more.
     Repaired,
-    /// The image has lost the whole file.
+    /// The image has lost the whole file, or cannot list the directory.
     Missing,
     /// No image that has answered has all of this range.
     Unreadable(Range<u64>),
@@ -150,6 +150,12 @@ impl KnownDamage {
             }
         }
         true
+    }
+
+    /// Has the listing of a directory in a brick's image verified. If it fails, the image counts as incomplete.
+    pub fn note_directory(&self, member: &MemberMap, number: u64, gfid: Gfid) {
+        // The range means nothing. The root's first region belongs to `STUBS`.
+        self.note(member, number, gfid, REGION_BYTES..REGION_BYTES + 1);
     }
 
     /// Notes durably whether a brick's image has stubs, even if the list is full. This waits for the disk.

@@ -11,11 +11,18 @@ use brickfs_set::Stop;
 use brickfs_store::checksums::frozen::{FrozenFile, expects_file};
 use brickfs_store::checksums::samples::{Merged, SAMPLE_PIECES, Sample};
 use brickfs_store::checksums::{Checksums, DAMAGED, PIECE_BYTES, bytes_of, pieces_of};
+use brickfs_store::format::DOT_DIR;
+use brickfs_store::fs::File;
 use brickfs_store::images::overwrite;
+use brickfs_store::unreadable::is_damage;
+use brickfs_store::walker::{Names, find_dir};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::ops::Range;
+use std::path::Path;
+
+const NAMES_AT_ONCE: usize = 1_024;
 
 /// The pieces of a range of bytes, in portions that fit into a sample.
 fn portions(range: &Range<u64>) -> Vec<Range<u64>> {
@@ -78,9 +85,25 @@ pub async fn read(images: &Images, image: &ImageAt, gfid: Gfid, range: Range<u64
     Ok(Bytes::from(data).slice(skipped..))
 }
 
+/// Whether an object of an image is a directory that opens, but cannot be listed to its end.
+fn has_damaged_listing(image: &Path, gfid: Gfid) -> Result<bool, Errno> {
+    let Some(dir) = find_dir(image, &File::open(image.join(DOT_DIR))?, &gfid) else { return Ok(false) };
+    let mut names = Names::new(gfid, Some(dir.into()));
+    loop {
+        match names.step(NAMES_AT_ONCE) {
+            Ok(Some(_)) => {}
+            Ok(None) => return Ok(false),
+            Err(error) => return if is_damage(error) { Ok(true) } else { Err(error) },
+        }
+    }
+}
+
 /// Verifies a range of this node's image, and repairs what it can. This waits for the disk.
 pub async fn repair(images: &Images, image: &ImageAt, gfid: Gfid, range: Range<u64>) -> Result<Outcome, Errno> {
     overwrite::finish(&image.path())?;
+    if has_damaged_listing(&image.path(), gfid)? {
+        return Ok(Outcome::Missing);
+    }
     let checksums = Checksums::of_image(&image.path())?;
     let Some(file) = FrozenFile::open(&checksums, gfid)? else {
         return Ok(if expects_file(&checksums, &gfid)? { Outcome::Missing } else { Outcome::Intact });

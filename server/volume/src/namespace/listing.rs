@@ -191,7 +191,7 @@ pub async fn read_dir(
     }
     let names = sorted_names(volume, ask, directory.gfid, after).await;
     if let Err(Stop::Failed(error)) = names {
-        volume.lock().set(set)?.store().note_directory_error(&directory.gfid, error);
+        note_error(volume, set, directory.gfid, error)?;
     }
     let names = names?;
     let next = names.partition_point(|(cookie, _)| *cookie <= after);
@@ -209,6 +209,20 @@ pub async fn read_dir(
     let accessed = attr.as_ref().filter(|_| after == 0).and_then(|before| note_access(volume, ask, directory, before));
     let attr = accessed.or(attr.filter(|_| page.1));
     Ok(FopReply { result: Ok(Answer::Entries { entries, end }), attr, ..done(request) })
+}
+
+/// Has the error of a listing reported. The status does not show a snapshot's bricks, but the known damage of images.
+fn note_error(volume: &Volume, set: SetId, directory: Gfid, error: Errno) -> Result<(), Stop> {
+    let mut state = volume.lock();
+    state.set(set)?.store().note_directory_error(&directory, error);
+    let (id, is_snapshot) = (state.map.id, state.options.is_snapshot);
+    drop(state);
+    if let Some(all) = volume.world().images().filter(|_| is_snapshot && error.is_of_disk())
+        && let Some(image) = all.of_snapshot(id, set)
+    {
+        all.damage.note_directory(&image.member, image.number, directory);
+    }
+    Ok(())
 }
 
 /// If a listing has moved the directory's access time, recalls the other mounts' leases and returns the new attributes.
