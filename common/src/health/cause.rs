@@ -92,7 +92,9 @@ causes! {
     NamesUnchecked, "names-unchecked", Degraded,
         "bring back any absent replica; the brick is then compared and healed, as 'brickctl volume jobs VOLUME' shows";
     UnreadableFiles, "unreadable-files", Damaged,
-        "bring back any absent replica; otherwise delete or replace the files that 'brickctl volume status VOLUME' lists";
+        "bring back any replica that is absent or out of sync, because it may have good copies; only then delete or replace \
+         the files that 'brickctl volume status VOLUME' lists, or repair the file system if they cannot be deleted \
+         (see docs/repairs.md)";
     FilesSetAside, "files-set-aside", Degraded,
         "copy what you need from .brickfs/aside/lost on that brick to a mount, then delete that directory";
     UnsafeFileSystem, "unsafe-file-system", Degraded,

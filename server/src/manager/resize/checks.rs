@@ -11,6 +11,7 @@ use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_set::Stop;
 use brickfs_store::format::read_identity;
 use brickfs_store::fs::{self, File};
+use brickfs_store::unreadable::is_damage;
 use std::collections::BTreeSet;
 use std::path::Path;
 
@@ -62,7 +63,8 @@ pub(super) fn check_beyond_saving(
     let mut given_up = map.live_sets().filter(|set| leaving.contains(&set.id));
     match given_up.find(|set| is_up(set) && !(has_ended && map.is_leaving(set.id))) {
         Some(set) => bail!(
-            "{} is up, and 'force' would lose its files: use 'start' to move them to the other sets, then 'commit'",
+            "{} is up, and 'force' would lose its files: use 'start' to move them to the other sets, then 'commit'; \
+             if 'start' cannot read the set, repair its file system first (see docs/repairs.md)",
             describe_set(map, set.id)
         ),
         None => Ok(()),
@@ -105,5 +107,11 @@ fn set_is_down(map: &VolumeMap, set: SetId) -> anyhow::Error {
 /// The error for a set that has not answered a question.
 pub(super) fn set_failed(map: &VolumeMap, (set, errno): (SetId, Stop)) -> anyhow::Error {
     let (set, name) = (describe_set(map, set), &map.name);
+    if matches!(errno, Stop::Failed(errno) if is_damage(errno)) {
+        return anyhow!(
+            "{set} cannot read some of its files or directories ({errno}): repair the file system of the brick that \
+             'brickctl volume status {name}' reports (see docs/repairs.md), and try again"
+        );
+    }
     anyhow!("{set} is down or does not answer ({errno}): see 'brickctl volume status {name}' and try again")
 }

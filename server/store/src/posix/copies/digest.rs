@@ -218,7 +218,7 @@ fn what_of(key: &Key) -> String {
 
 fn describe_error(key: &Key, error: Errno) -> String {
     match key {
-        Key::Entry { .. } if error == Errno::EIO => "something without a record of BrickFS".to_owned(),
+        Key::Entry { .. } if error == Errno::EIO => "something unreadable, or without a record of BrickFS".to_owned(),
         Key::Object { .. } if error == Errno::EIO => "an object whose record is damaged".to_owned(),
         _ => format!("cannot be read: {error}"),
     }
