@@ -234,6 +234,7 @@ pub fn open_complete(
     let dot_dir = path.join(DOT_DIR);
     find_brick(map, set, member, now())?;
     let anchor = brickfs_store::format::anchor(path, member.brick)?;
+    brickfs_store::displacement::check_and_clear(member, notes)?;
     let disk_error = DiskError::recover(member, notes)?;
     let (log, records) = EffectLog::open(&dot_dir.join(LOG))?;
     let was_member = is_member_log(&dot_dir, &records)?;

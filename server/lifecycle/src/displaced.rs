@@ -2,12 +2,13 @@
 //!
 //! The brick still works through its anchor, but it would be missing at the next start. So a replica is closed if its set
 //! can do without it. `slots` then takes it out of the set, and opens it again once it is at its path. Any other brick
-//! stays in service, and only the status reports it.
+//! stays in service, and the status reports it. One without replicas is also marked, see `displacement`.
 
 use crate::failed_disks;
 use crate::ways::Ways;
-use brickfs_common::cluster::map::SetMap;
+use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::ids::{BrickId, SetId};
+use brickfs_store::displacement;
 use brickfs_store::renew::DISPLACED;
 use brickfs_volume::Volume;
 
@@ -27,4 +28,21 @@ pub fn hand_over(volume: &Volume, set: SetId, ways: &Ways) {
         drop(state);
         drop(closed);
     }
+}
+
+fn only_member(volume: &Volume, set: SetId) -> Option<MemberMap> {
+    match &volume.lock().map.sets.get(usize::from(set.0))?.members[..] {
+        [member] => Some(member.clone()),
+        _ => None,
+    }
+}
+
+/// Marks a brick without replicas if it is displaced, so that no copy at its path is opened in its place.
+pub fn mark(volume: &Volume, set: SetId, ways: &Ways) -> std::io::Result<()> {
+    only_member(volume, set).map_or(Ok(()), |member| displacement::mark_if_displaced(&member, &ways.notes))
+}
+
+/// Deletes the mark of a brick that is at its path again.
+pub fn unmark(volume: &Volume, set: SetId, ways: &Ways) -> anyhow::Result<()> {
+    only_member(volume, set).map_or(Ok(()), |member| displacement::check_and_clear(&member, &ways.notes))
 }

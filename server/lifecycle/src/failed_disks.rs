@@ -116,7 +116,14 @@ pub fn before_stop(volume: &Volume, node: NodeId, ways: &Ways) {
     let mut state = volume.lock();
     let map = state.map.clone();
     let failed: Vec<SetId> = state.bricks().filter(|engine| engine.has_failed()).map(|engine| engine.id()).collect();
+    let open: Vec<SetId> = state.bricks().map(|engine| engine.id()).collect();
     drop(state);
+    // A path may have changed since the last probe.
+    for set in open {
+        if let Err(error) = crate::displaced::mark(volume, set, ways) {
+            tracing::warn!(volume = %map.name, %set, "cannot mark the displaced brick: {error}");
+        }
+    }
     // The state directory may have been full when a brick failed.
     for set in failed {
         if let Some(member) = map.sets[usize::from(set.0)].member_on(node) {

@@ -133,6 +133,7 @@ pub fn open_store(
     let is_image = split_name(&map.name).1.is_some();
     // An image is reached through the anchor of its brick. One of its own would outlast its deletion.
     let anchor = (!is_image).then(|| brickfs_store::format::anchor(path, member.brick)).transpose()?;
+    brickfs_store::displacement::check_and_clear(member, notes)?;
     let _locked = crate::conversion::lock_brick(path)?;
     check_copy(path)?;
     if is_image {

@@ -15,6 +15,7 @@ use brickfs_common::volume_spec::reserve_percent;
 use brickfs_replication::key::KeySet;
 use brickfs_store::condition::BrickCondition as _;
 use brickfs_store::format::BrickIdentity;
+use brickfs_store::fs::anchors::Anchor;
 use brickfs_store::images::reservations::Reservations;
 use brickfs_store::images::{self, swap};
 use brickfs_store::posix::copies::clone::TreeClone;
@@ -32,8 +33,8 @@ pub fn collect_garbage(volume: &VolumeState, node: NodeId) -> anyhow::Result<()>
         if !format::read_identity(brick).is_ok_and(|it| it.is_some_and(|it| it.brick == member.brick)) {
             continue;
         }
-        // This fails only if the brick is open and displaced, and then it has an anchor already.
-        let _anchor = format::anchor(brick, member.brick);
+        // An open brick may be displaced, and then only its own anchor leads to it.
+        let Some(_anchor) = Anchor::share(brick).or_else(|| format::anchor(brick, member.brick).ok()) else { continue };
         for dir in [IMAGES_DIR, images::HEALING_DIR, swap::PREVIOUS_DIR] {
             let is_garbage = |number| match dir {
                 swap::PREVIOUS_DIR => number <= snapshots.dropped_up_to,

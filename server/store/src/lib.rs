@@ -13,6 +13,7 @@ pub mod checksums;
 mod commit_stamp;
 pub mod condition;
 pub mod disk_test;
+pub mod displacement;
 #[cfg(test)]
 mod errors_tests;
 mod feed;

@@ -56,7 +56,11 @@ fn find_at_path(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestam
         swap::empty_if_missed(path, &expected, restore, now)
             .context("cannot set aside the contents from before a restore")?;
     }
-    swap::run_if_due(path, &expected, is_given_up).context("cannot put the restored contents in place")?;
+    if let Err(error) = swap::run_if_due(path, &expected, is_given_up) {
+        // On a disk that cannot be read, the search for restored contents fails although there are none.
+        read_identity(path)?;
+        return Err(error.context("cannot put the restored contents in place"));
+    }
     if is_given_up && exists(&next_dir(path, member.brick).join("format"))? {
         return renew(path, &expected, now);
     }

@@ -24,6 +24,11 @@ impl StateFile {
         StateFile { path: dir.join(name.to_string()), dir }
     }
 
+    /// Where the record is.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Reads the record. One that cannot be decoded gives `ErrorKind::InvalidData`.
     pub fn read<T: DeserializeOwned>(&self) -> io::Result<Option<T>> {
         let invalid = |error| io::Error::new(ErrorKind::InvalidData, error);

@@ -29,6 +29,7 @@ mod rolling_upgrades;
 mod round_trips;
 mod several_disks;
 mod small_files;
+mod stale_copies;
 mod sync_costs;
 mod syncs;
 mod two_nodes;

@@ -61,9 +61,7 @@ impl Probes {
             if lock(&self.faults).contains_key(&set) {
                 confirm(volume, set, &path);
             }
-            if self.check_path(set, &path) {
-                displaced::hand_over(volume, set, ways);
-            }
+            self.check_path(volume, set, &path, ways);
             *lock(&self.running) = None;
         }
     }
@@ -73,15 +71,24 @@ impl Probes {
         lock(&self.running).is_some()
     }
 
-    /// Returns whether a brick is displaced.
-    fn check_path(&self, set: SetId, brick: &Path) -> bool {
-        let is_displaced = anchors::is_displaced(brick);
-        if is_displaced && lock(&self.displaced).insert(set) {
-            tracing::error!(brick = %brick.display(), "{DISPLACED}");
-        } else if !is_displaced && lock(&self.displaced).remove(&set) {
+    fn check_path(&self, volume: &Volume, set: SetId, brick: &Path, ways: &Ways) {
+        if anchors::is_displaced(brick) {
+            // This is tried in every round, and a failure is logged in the first.
+            let marked = displaced::mark(volume, set, ways);
+            if lock(&self.displaced).insert(set) {
+                tracing::error!(brick = %brick.display(), "{DISPLACED}");
+                if let Err(error) = marked {
+                    tracing::warn!(brick = %brick.display(), "cannot mark the displaced brick: {error}");
+                }
+            }
+            displaced::hand_over(volume, set, ways);
+        } else if lock(&self.displaced).contains(&set) {
+            if let Err(error) = displaced::unmark(volume, set, ways) {
+                tracing::warn!(brick = %brick.display(), "the brick keeps its mark: {error:#}");
+            }
+            lock(&self.displaced).remove(&set);
             tracing::info!(brick = %brick.display(), "the brick is at its path again");
         }
-        is_displaced
     }
 
     fn read_settings(&self, set: SetId, brick: &Path) {

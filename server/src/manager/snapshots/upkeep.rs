@@ -85,6 +85,10 @@ impl Worker {
         self.expire_mirror_base(volume);
         self.avoid_dead_nodes(volume);
         for (number, brick) in find_missing(volume, self.node.id) {
+            // An older copy at the brick's path lacks images that the brick still has.
+            if brickfs_store::displacement::is_pending(brick, self.bricks.host().notes_dir()) {
+                continue;
+            }
             tracing::warn!(volume = volume.map.name, %brick, number, "a brick has lost its image of a snapshot");
             self.send(volume, SnapshotAction::Lost { number, brick });
         }

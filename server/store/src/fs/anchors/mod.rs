@@ -100,7 +100,8 @@ pub struct Anchor {
 }
 
 impl Anchor {
-    /// Anchors the directory that is at a path now. ENODEV unless that `is_wanted`.
+    /// Anchors the directory that is at a path now. ENODEV unless that `is_wanted`, and while another directory is
+    /// anchored there: a copy of an open brick must not take its place.
     pub fn new(path: &Path, is_wanted: impl Fn(&File) -> bool + Send + Sync + 'static) -> Result<Anchor> {
         let dir = open_by_path(path)?;
         if dir.as_linux().is_err() {
@@ -114,11 +115,20 @@ impl Anchor {
         let earlier = table.get(path).and_then(|entry| entry.opened.upgrade());
         let opened = match &earlier {
             Some(earlier) if earlier.is(&stat) => earlier.clone(),
-            _ => Arc::new(Opened { path: path.to_owned(), dir, stat }),
+            Some(_) => {
+                drop(table);
+                return Err(Errno::NODEV);
+            }
+            None => Arc::new(Opened { path: path.to_owned(), dir, stat }),
         };
         table.insert(path.to_owned(), Entry { opened: Arc::downgrade(&opened), is_wanted: Arc::new(is_wanted) });
         drop(table);
         Ok(Anchor { _opened: Some(opened) })
+    }
+
+    /// A further anchor of the directory that is anchored at exactly this path, if there is one.
+    pub fn share(path: &Path) -> Option<Anchor> {
+        opened_at(path).map(|opened| Anchor { _opened: Some(opened) })
     }
 }
 
