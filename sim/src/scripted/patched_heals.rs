@@ -3,6 +3,7 @@
 use super::repairs::{GOOD, checksummed, corrupt, make_file};
 use super::support::*;
 use crate::disk::content::Corruption::BadSector;
+use brickfs_common::membership::transition::SetChange;
 use brickfs_replication::key::Key;
 use brickfs_replication::message::{Message, ToMember, ToPrimary};
 
@@ -57,5 +58,30 @@ fn a_copy_that_a_heal_has_patched_survives_another_heal() {
         ));
         stage.until(|| stage.hits(answers) > 0 && is_patched());
         stage.discard(answers);
+    });
+}
+
+#[test]
+fn an_intact_copy_survives_the_heal_from_a_new_brick_that_was_filled_from_a_bad_sector() {
+    play(Scenario { nodes: 3, ..checksummed(2) }, |stage| {
+        let (file, right) = (make_file(stage), [b"new", &GOOD[3..]].concat());
+        corrupt(stage, 0, file, 5, BadSector);
+        let joins = stage.lose(body!(Membership(_, SetChange::JoinInSync { .. })));
+        stage.replace_brick(0, 0, 2);
+        stage.until(|| stage.hits(joins) > 0);
+        // The new brick gets this write, but takes no part in the repair that the read causes.
+        stage.run(write_sync(file, 0, b"new"));
+        assert!(stage.read(file) == right);
+        stage.sleep(1_000);
+        stage.discard(joins);
+        stage.until(|| stage.primary(0) == 2);
+        stage.kill(1);
+        // The backup misses a write to the same 64 KiB, so its heal includes the damaged piece.
+        stage.run(write_sync(file, 4096, &GOOD[..9]));
+        assert!(stage.checksums_on(2, 0).is_damaged(&file.gfid, 0..1));
+        stage.boot(1);
+        stage.rest();
+        assert_eq!(stage.call(read(file, 0, 1)).err(), None);
+        assert!(stage.read(file) == right);
     });
 }

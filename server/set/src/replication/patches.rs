@@ -34,10 +34,11 @@ pub(super) fn date(engine: &SetEngine, effect: &Ordered) {
 
 /// The same for any effect. `last_change` gives an upper bound for the earlier changes of the piece at an offset.
 pub(super) fn date_by(engine: &SetEngine, effect: &Ordered, last_change: impl Fn(Gfid, u64) -> Position) {
+    let epoch = engine.epoch().max(u64::from(effect.position.epoch));
     for key in &effect.keys {
         let &Key::Data { gfid, start, end } = key else { continue };
         let position_of = |piece: Range<u64>| last_change(gfid, piece.start);
-        if let Err(error) = engine.store.checksums().date_patches(&gfid, start..end, position_of) {
+        if let Err(error) = engine.store.checksums().date_patches(&gfid, start..end, epoch, position_of) {
             tracing::warn!(set = %engine.id, %gfid, "cannot store the position of a change of damaged data: {error}");
         }
     }

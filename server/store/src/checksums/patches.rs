@@ -319,10 +319,14 @@ pub fn note(
 
 impl Checksums {
     /// Sets `Patch::follows` in the patches that a change of a range has begun. `position_of` gets the bytes of a piece.
+    ///
+    /// `epoch` is the current one. It becomes `Patch::since` if the patch has none, because the brick has never been in sync
+    /// or a heal has brought the patch without changes.
     pub fn date_patches(
         &self,
         gfid: &Gfid,
         range: Range<u64>,
+        epoch: u64,
         position_of: impl Fn(Range<u64>) -> Position,
     ) -> Result<(), Errno> {
         let date = |Ledger { header, .. }: &mut Ledger| {
@@ -331,6 +335,7 @@ impl Checksums {
             for ((_, piece), (undo, _)) in header.state.patches.0.range_mut(keys) {
                 if undo.details.follows.is_none() && !undo.changed.is_empty() {
                     undo.details.follows = Some(position_of(bytes_of(&only(*piece))));
+                    undo.details.since.get_or_insert(epoch);
                     is_changed = true;
                 }
             }

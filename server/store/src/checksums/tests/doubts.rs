@@ -17,7 +17,7 @@ impl Brick {
 
     /// Says that its patches follow an effect, and that another replica has all effects up to `complete_to`.
     fn date_patches(&self, follows: u64, other: &Brick, complete_to: u64) {
-        self.checksums().date_patches(&FILE, 0..8192, |_| Position::new(1, follows)).unwrap();
+        self.checksums().date_patches(&FILE, 0..8192, 1, |_| Position::new(1, follows)).unwrap();
         other.checksums().note_complete_to(Position::new(1, complete_to));
     }
 
