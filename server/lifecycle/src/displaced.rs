@@ -2,7 +2,7 @@
 //!
 //! The brick still works through its anchor, but it would be missing at the next start. So a replica is closed if its set
 //! can do without it. `slots` then takes it out of the set, and opens it again once it is at its path. Any other brick
-//! stays in service, and the status reports it. One without replicas is also marked, see `displacement`.
+//! stays in service, and the status reports it. Both kinds are marked, see `displacement`.
 
 use crate::failed_disks;
 use crate::ways::Ways;
@@ -30,19 +30,24 @@ pub fn hand_over(volume: &Volume, set: SetId, ways: &Ways) {
     }
 }
 
-fn only_member(volume: &Volume, set: SetId) -> Option<MemberMap> {
-    match &volume.lock().map.sets.get(usize::from(set.0))?.members[..] {
-        [member] => Some(member.clone()),
-        _ => None,
+/// The member that is open in this shard. Only a replica knows its own ID.
+fn open_member(volume: &Volume, set: SetId) -> Option<MemberMap> {
+    let mut state = volume.lock();
+    let own = state.brick(set).and_then(|engine| engine.replaceable_brick());
+    let set = state.map.sets.get(usize::from(set.0))?;
+    match (own, &set.members[..]) {
+        (Some((brick, _)), _) => set.member(brick).cloned(),
+        (None, [member]) => Some(member.clone()),
+        (None, _) => None,
     }
 }
 
-/// Marks a brick without replicas if it is displaced, so that no copy at its path is opened in its place.
+/// Marks a brick if it is displaced, so that no copy at its path is opened in its place.
 pub fn mark(volume: &Volume, set: SetId, ways: &Ways) -> std::io::Result<()> {
-    only_member(volume, set).map_or(Ok(()), |member| displacement::mark_if_displaced(&member, &ways.notes))
+    open_member(volume, set).map_or(Ok(()), |member| displacement::mark_if_displaced(&member, &ways.notes))
 }
 
 /// Deletes the mark of a brick that is at its path again.
 pub fn unmark(volume: &Volume, set: SetId, ways: &Ways) -> anyhow::Result<()> {
-    only_member(volume, set).map_or(Ok(()), |member| displacement::check_and_clear(&member, &ways.notes))
+    open_member(volume, set).map_or(Ok(()), |member| displacement::check_and_clear(&member, &ways.notes))
 }

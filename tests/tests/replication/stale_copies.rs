@@ -1,4 +1,4 @@
-//! The path of a brick without replicas leads to an older copy of the brick, or cannot be read.
+//! The path of a brick leads to an older copy of the brick, or cannot be read.
 
 use anyhow::ensure;
 use brickfs_tests::case::{Case, case};
@@ -96,6 +96,47 @@ fn a_copy_that_has_displaced_the_brick_is_opened_only_on_request() {
         }
         volume.nodes.stop(1)?;
         uncover(&brick)
+    });
+}
+
+#[test] // R7
+fn a_copy_that_has_displaced_a_replica_is_not_opened() {
+    case(MOUNT, |case| {
+        let mut volume = Copies::start(case, 1, 3)?;
+        let (brick, copy) = (volume.members(0)[1].1.clone(), volume.dir.join("copy"));
+        volume.wait_whole(ASKED)?;
+        volume.nodes.stop(2)?;
+        shell(r#"cp -a "$1" "$2""#, &[&brick, &copy])?.ok()?;
+        volume.nodes.start(2)?;
+        volume.wait_whole(ASKED)?;
+        let untouched = Tree::of(&copy, Detail::Everything)?;
+        cover(&brick, &copy)?;
+        wait_reported(&volume, "a copy of the brick")?;
+        uncover(&brick)?;
+        volume.wait_whole(ASKED)?;
+        untouched.must_equal(&Tree::of(&copy, Detail::Everything)?)
+    });
+}
+
+#[test] // R7
+fn a_snapshot_is_not_restored_on_a_copy_that_covers_the_brick() {
+    case(MOUNT, |case| {
+        let mut volume = Copies::start(case, 1, 1)?;
+        let (brick, copy) = (volume.members(0)[0].1.clone(), volume.dir.join("copy"));
+        volume.wait_whole(ASKED)?;
+        volume.nodes.brickctl(ASKED, &["snapshot", "create", VOLUME, "old", "--copy"])?.ok()?;
+        volume.nodes.stop(1)?;
+        shell(r#"cp -a "$1" "$2""#, &[&brick, &copy])?.ok()?;
+        volume.nodes.start(1)?;
+        volume.wait_whole(ASKED)?;
+        cover(&brick, &copy)?;
+        wait_reported(&volume, "no longer leads")?;
+        volume.nodes.brickctl(ASKED, &["volume", "stop", VOLUME])?.ok()?;
+        let restore = volume.nodes.brickctl(ASKED, &["snapshot", "restore", VOLUME, "old"])?;
+        ensure!(restore.code != Some(0) && restore.stderr.contains("may lead to a copy"), "{restore:?}");
+        uncover(&brick)?;
+        volume.nodes.brickctl(ASKED, &["volume", "start", VOLUME])?.ok()?;
+        volume.wait_whole(ASKED)
     });
 }
 

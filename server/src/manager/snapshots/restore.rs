@@ -55,7 +55,13 @@ pub(super) fn stage(node: &Arc<Node>, bricks: &Bricks, volume: &VolumeState, res
     for set in volume.map.live_sets() {
         let Some(member) = set.member_on(node.id).filter(|it| working.contains(&it.brick)) else { continue };
         let reason = |error: anyhow::Error| format!("brick {}:{}: {error:#}", member.node_name, member.path);
-        let attempt = || stage_restore((volume, restore), (set, member), is_cancelled);
+        let attempt = || {
+            anyhow::ensure!(
+                !brickfs_store::displacement::is_pending(member.brick, bricks.host().notes_dir()),
+                "its path was covered or unmounted, and may lead to a copy: mount the right disk, and start and stop the volume"
+            );
+            stage_restore((volume, restore), (set, member), is_cancelled)
+        };
         let offer = || takeover::send(node, volume, MirrorAction::OfferDiscard { number, brick: member.brick });
         let action = match takeover::making_room(volume, member, attempt) {
             Ok(()) => SnapshotAction::Staged { number, brick: member.brick },
