@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// Between nodes.
-pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 5 };
+pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 6 };
 /// Between `brickctl` and `brickd`.
 pub const ADMIN_VERSIONS: Versions = Versions { min: 1, max: ADMIN_VERSION };
 /// Between a mount and `brickd`.
@@ -19,6 +19,8 @@ pub const CLUSTER_VERSION_0_3: u32 = 7;
 pub const CLUSTER_VERSION_0_4: u32 = 8;
 /// The same for release 0.5.0.
 pub const CLUSTER_VERSION_0_5: u32 = 9;
+/// The same for release 0.6.0.
+pub const CLUSTER_VERSION_0_6: u32 = 10;
 
 /// A range of protocol versions, including both ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -61,6 +63,7 @@ impl Versions {
             2 => 6,
             3 => CLUSTER_VERSION_0_3,
             4 => CLUSTER_VERSION_0_4,
+            5 => CLUSTER_VERSION_0_5,
             _ => CLUSTER_VERSION,
         }
     }

@@ -12,7 +12,7 @@ use super::server;
 use brickfs_common::attr::Attr;
 use brickfs_common::cluster::command::snapshot::SnapshotAction;
 use brickfs_common::cluster::command::{
-    ChangeSet, Command, CreateVolume, NewBrick, Resize, ResizeAction, SetAt, apply,
+    ChangeSet, Command, CreateVolume, NewBrick, Refusal, ReplaceBrick, Resize, ResizeAction, SetAt, apply,
 };
 use brickfs_common::cluster::elastic::RunState;
 use brickfs_common::cluster::map::VolumeMap;
@@ -22,6 +22,7 @@ use brickfs_common::ids::{BrickId, ClusterId, SetId, VolumeId};
 use brickfs_common::membership::care::Heard;
 use brickfs_common::membership::transition::{SetChange, apply_change};
 use brickfs_common::quota::{Limits, QuotaAction};
+use brickfs_common::versions::CLUSTER_VERSION_0_5;
 use brickfs_set::replication::SetAsk;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -150,10 +151,22 @@ pub async fn commit(cluster: &Cluster, command: Command) -> bool {
     commit_now(cluster, command)
 }
 
-/// The same without the delay.
+/// The simulator has no host, so a node cannot serve two bricks of a set. A replacement within a node therefore follows the
+/// rule of cluster version 9, by which the new brick displaces an absent one at once.
+fn apply_without_annex(state: &ClusterState, command: &Command) -> Result<ClusterState, Refusal> {
+    let is_within_node =
+        |it: &ReplaceBrick| state.bricks().any(|(_, old)| (old.brick, old.node) == (it.old.brick, it.new.node));
+    if !matches!(command, Command::ReplaceBrick(it) if is_within_node(it)) {
+        return apply(state, command);
+    }
+    let next = apply(&ClusterState { cluster_version: CLUSTER_VERSION_0_5, ..state.clone() }, command)?;
+    Ok(ClusterState { cluster_version: state.cluster_version, ..next })
+}
+
+/// The same as `commit` without the delay.
 pub fn commit_now(cluster: &Cluster, command: Command) -> bool {
     let mut state = lock(&cluster.manager.0);
-    let Ok(next) = apply(&state.cluster, &command) else { return false };
+    let Ok(next) = apply_without_annex(&state.cluster, &command) else { return false };
     let (volume, previous) = (next.volumes[VOLUME_NAME].clone(), state.cluster.volumes[VOLUME_NAME].clone());
     state.cluster = next;
     if !volume.differs_for_bricks(&previous) {

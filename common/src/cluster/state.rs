@@ -17,7 +17,7 @@ use std::sync::Arc;
 /// (`cluster::stored`); a higher one is refused.
 pub const STATE_VERSION: u32 = 3;
 /// The highest cluster version that this code supports: which commands a cluster may use.
-pub const CLUSTER_VERSION: u32 = 9;
+pub const CLUSTER_VERSION: u32 = 10;
 
 /// Most nodes of a cluster.
 pub const NODES_MAX: usize = 64;

@@ -8,8 +8,7 @@
 //!   end_replace: the incoming one goes, nothing else has changed
 //! ```
 //!
-//! A brick on the node of the former one takes the place at once, as one that is out, if the former one is not in sync.
-//! Otherwise that node serves both for a while, which needs cluster version 9 (`begin_replace_on_any_node`).
+//! If both bricks are on one node, that node serves both meanwhile. `begin_replace_at_version` has the rules of older releases.
 //!
 //! Until it has joined it counts for nothing: not for the least size of in_sync, not as one that may lead. The primary
 //! waits for it as for any joiner from before its join is asked for (PROTOCOL 18), so when it takes the place it has all
@@ -19,8 +18,9 @@
 use crate::cluster::map::{Incoming, MemberMap, SetMap};
 use crate::ids::BrickId;
 use crate::membership::refusal::SetRefusal;
+use crate::versions::{CLUSTER_VERSION_0_5, CLUSTER_VERSION_0_6};
 
-/// The set with a brick that is to take a member's place.
+/// The set with a brick that is to take a member's place. It may be on that member's node.
 pub fn begin_replace(set: &SetMap, old: BrickId, new: MemberMap, now_ms: u64) -> Result<SetMap, SetRefusal> {
     set.check();
     if set.recalled.is_some() {
@@ -36,44 +36,43 @@ pub fn begin_replace(set: &SetMap, old: BrickId, new: MemberMap, now_ms: u64) ->
     if set.in_sync.iter().all(|brick| set.held.contains_key(brick)) {
         return Err(SetRefusal::NobodyToCopyFrom);
     }
+    if let Some(other) = set.member_on(new.node).filter(|other| other.brick != old) {
+        return Err(SetRefusal::SameNode(other.brick));
+    }
     let mut next = set.clone();
     next.fresh.insert(new.brick);
-    match set.member_on(new.node) {
-        None => next.incoming = Some(Incoming { member: new, replaces: old, since_ms: now_ms }),
-        Some(other) if other.brick != old => return Err(SetRefusal::SameNode(other.brick)),
-        Some(_) if set.in_sync.contains(&old) => return Err(SetRefusal::OneOfANode(old)),
-        // What it has is no good copy: the new one begins in its place at once.
-        Some(_) => {
-            next.members.iter_mut().filter(|member| member.brick == old).for_each(|place| *place = new.clone());
-            next.catching_up.retain(|brick| *brick != old);
-            next.fresh.remove(&old);
-            if next.added.remove(&old) {
-                next.added.insert(new.brick);
-            }
-            next.epoch = set.epoch + 1;
-        }
-    }
+    next.incoming = Some(Incoming { member: new, replaces: old, since_ms: now_ms });
     next.check();
     Ok(next)
 }
 
-/// Like `begin_replace`, but the new brick may share its node with the in-sync brick that it replaces.
-pub(crate) fn begin_replace_on_any_node(
+/// `begin_replace` as the nodes of a cluster version perform it. They differ if both bricks are on one node.
+pub(crate) fn begin_replace_at_version(
+    version: u32,
     set: &SetMap,
     old: BrickId,
     new: MemberMap,
     now_ms: u64,
 ) -> Result<SetMap, SetRefusal> {
-    match begin_replace(set, old, new.clone(), now_ms) {
-        Err(SetRefusal::OneOfANode(_)) => {
-            let mut next = set.clone();
-            next.fresh.insert(new.brick);
-            next.incoming = Some(Incoming { member: new, replaces: old, since_ms: now_ms });
-            next.check();
-            Ok(next)
-        }
-        decided => decided,
+    let shares_node = set.member_on(new.node).is_some();
+    let mut next = begin_replace(set, old, new.clone(), now_ms)?;
+    if version >= CLUSTER_VERSION_0_6 || !shares_node {
+        return Ok(next);
     }
+    if set.in_sync.contains(&old) {
+        return if version >= CLUSTER_VERSION_0_5 { Ok(next) } else { Err(SetRefusal::OneOfANode(old)) };
+    }
+    // The new brick takes the place at once, as a member that is out of sync.
+    next.incoming = None;
+    next.members.iter_mut().filter(|member| member.brick == old).for_each(|place| *place = new.clone());
+    next.catching_up.retain(|brick| *brick != old);
+    next.fresh.remove(&old);
+    if next.added.remove(&old) {
+        next.added.insert(new.brick);
+    }
+    next.epoch = set.epoch + 1;
+    next.check();
+    Ok(next)
 }
 
 /// The set without the brick that was to take this member's place. The epoch ends, and with it a join that may be on its

@@ -3,7 +3,7 @@
 use crate::cluster::map::{MemberMap, SetMap};
 use crate::ids::{BrickId, NodeId, SetId};
 use crate::membership::lease::{Grant, GrantRequest, Lease, NoGrant};
-use crate::membership::replace::{begin_replace, end_replace};
+use crate::membership::replace::{begin_replace, begin_replace_at_version, end_replace};
 use crate::membership::set::{LeaveReason, Standing, min_in_sync};
 use crate::membership::transition::{SetChange, SetRefusal, apply_change, apply_least, apply_node_loss};
 use proptest::prelude::prop;
@@ -154,13 +154,21 @@ fn a_replacement_that_is_given_up_ends_the_epoch_and_its_join_with_it() {
 }
 
 #[test] // R7
-fn a_brick_of_the_same_node_takes_the_place_of_one_that_is_no_good_copy() {
+fn an_absent_brick_stays_a_member_while_its_own_node_fills_its_replacement() {
+    let out = done(&set_of(2), &[remove(B, None)]);
+    let begun = begin_replace_at_version(10, &out, B, MemberMap { node: NodeId([1; 16]), ..brick(3) }, 7).unwrap();
+    assert!(done(&begun, &rejoin(B, 1)).is_whole());
+    assert_eq!(end_replace(&begun, B).unwrap().members, out.members);
+}
+
+#[test] // R7
+fn before_version_10_a_brick_of_the_same_node_displaces_an_absent_one_at_once() {
     let same = MemberMap { node: NodeId([1; 16]), ..brick(3) };
     let set = set_of(2);
-    assert_eq!(begin_replace(&set, B, same.clone(), 7), Err(SetRefusal::OneOfANode(B)));
+    assert_eq!(begin_replace_at_version(8, &set, B, same.clone(), 7), Err(SetRefusal::OneOfANode(B)));
     assert_eq!(begin_replace(&set, A, same.clone(), 7), Err(SetRefusal::SameNode(B)));
     let catching = done(&set, &[remove(B, None), rejoin(B, 1)[0]]);
-    let moved = begin_replace(&catching, B, same, 7).unwrap();
+    let moved = begin_replace_at_version(9, &catching, B, same, 7).unwrap();
     assert_eq!((moved.epoch, moved.standing(B), moved.in_sync.as_slice()), (catching.epoch + 1, None, [A].as_slice()));
     assert_eq!(done(&moved, &rejoin(BrickId([3; 16]), 1)).in_sync.len(), 2);
 }

@@ -85,9 +85,9 @@ fn a_cluster_that_has_finished_its_upgrade_refuses_the_older_protocol() {
         };
         let refusal = start_with("1")?;
         ensure!(refusal.ends_with("supports only 5: remove the setting max_protocol"), "{refusal}");
-        for limit in ["0", "6"] {
+        for limit in ["0", "7"] {
             let refusal = start_with(limit)?;
-            ensure!(refusal.ends_with(&format!("max_protocol must be from 1 to 5, not {limit}")), "{refusal}");
+            ensure!(refusal.ends_with(&format!("max_protocol must be from 1 to 6, not {limit}")), "{refusal}");
         }
         nodes.start(1)?;
         nodes.wait_healthy()

@@ -55,6 +55,7 @@ impl Build {
                     Some("0.2.0") => (2, 6),
                     Some("0.3.0") => (3, 7),
                     Some("0.4.0") => (4, 8),
+                    Some("0.5.0") => (5, 9),
                     _ => bail!("add the versions of {} to this test", version.trim()),
                 }
             }
@@ -251,22 +252,22 @@ fn three_nodes_lift_a_limit_to_protocol_1_one_at_a_time_under_load() {
     case(MOUNT, |case| {
         let volume = under_load(case, Build::Protocol1, &[], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;
-            wait_for_versions(&volume.nodes, [5, 1, 1], FIRST_CLUSTER_VERSION)?;
-            ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 5));
+            wait_for_versions(&volume.nodes, [6, 1, 1], FIRST_CLUSTER_VERSION)?;
+            ensure!(has_negotiated(&volume.nodes, 1, 1) && !has_negotiated(&volume.nodes, 1, 6));
             eventually_ok("the status names the older nodes", PATIENCE, || {
                 let text = volume.nodes.brickctl(1, &["cluster", "status"])?.ok()?;
-                ensure!(text.contains(" 1-5") && text.contains("5 is not yet available on node-2, node-3\n"), "{text}");
+                ensure!(text.contains(" 1-6") && text.contains("6 is not yet available on node-2, node-3\n"), "{text}");
                 Ok(())
             })?;
 
             load.restart_as(volume, 2, Build::Current)?;
-            wait_for_versions(&volume.nodes, [5, 5, 1], FIRST_CLUSTER_VERSION)?;
-            ensure!(has_negotiated(&volume.nodes, 1, 5));
+            wait_for_versions(&volume.nodes, [6, 6, 1], FIRST_CLUSTER_VERSION)?;
+            ensure!(has_negotiated(&volume.nodes, 1, 6));
             let refusal = create_striped_volume(volume)?.refused(1)?;
             ensure!(refusal.contains("cluster version"), "{refusal}");
 
             load.restart_as(volume, 3, Build::Current)?;
-            wait_for_versions(&volume.nodes, [5, 5, 5], CLUSTER_VERSION)
+            wait_for_versions(&volume.nodes, [6, 6, 6], CLUSTER_VERSION)
         })?;
         create_striped_volume(&volume)?.ok().map(drop)
     });
@@ -300,7 +301,7 @@ fn upgrade_with_a_rollback(
     let (protocol, cluster_version) = older.versions()?;
     let volume = under_load(case, older, &["--stripe", "3", "--block-size", "64K"], |volume, load| {
         load.restart_as(volume, 1, Build::Current)?;
-        wait_for_versions(&volume.nodes, [5, protocol, protocol], cluster_version)?;
+        wait_for_versions(&volume.nodes, [6, protocol, protocol], cluster_version)?;
         check(&volume.nodes)?;
 
         load.restart_as(volume, 1, older)?;
@@ -312,7 +313,7 @@ fn upgrade_with_a_rollback(
         })?;
 
         (1..=3).try_for_each(|node| load.restart_as(volume, node, Build::Current))?;
-        wait_for_versions(&volume.nodes, [5, 5, 5], CLUSTER_VERSION)?;
+        wait_for_versions(&volume.nodes, [6, 6, 6], CLUSTER_VERSION)?;
         check(&volume.nodes)?;
         // The older mount and the locks from before the upgrade must also survive restarts at the new cluster version.
         (1..=restarts).try_for_each(|node| load.restart_as(volume, node, Build::Current))

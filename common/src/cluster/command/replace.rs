@@ -7,9 +7,8 @@ use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{BrickId, VolumeId};
 use crate::membership::left::note_left;
-use crate::membership::replace::{begin_replace, begin_replace_on_any_node, end_replace};
+use crate::membership::replace::{begin_replace_at_version, end_replace};
 use crate::membership::transition::{SetChange, SetRefusal, apply_change};
-use crate::versions::CLUSTER_VERSION_0_5;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
@@ -64,12 +63,12 @@ pub(super) fn begin(state: &mut ClusterState, replace: &ReplaceBrick) -> Result<
     let NewBrick { brick, node, ref path, .. } = replace.new;
     let node_name = state.nodes.get(&node).map(|node| node.name.clone()).unwrap_or_default();
     let new = MemberMap { brick, incarnation: 1, node, node_name, path: path.clone() };
-    let start = if state.cluster_version >= CLUSTER_VERSION_0_5 { begin_replace_on_any_node } else { begin_replace };
+    let version = state.cluster_version;
     change_set(state, &replace.old, |volume, set| {
         if !volume.started {
             return Err(Refusal::NotStarted(volume.map.name.clone()));
         }
-        let next = start(set, replace.old.brick, new, replace.old.now_ms);
+        let next = begin_replace_at_version(version, set, replace.old.brick, new, replace.old.now_ms);
         let mut next = next.map_err(|reason| refused(volume, set, reason))?;
         note_left(set, &mut next, None, replace.old.now_ms);
         Ok(next)
