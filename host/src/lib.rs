@@ -3,6 +3,7 @@
 
 pub mod client_lease;
 pub mod config_file;
+pub mod disks;
 pub mod file_system;
 pub mod heap;
 pub mod host_facts;

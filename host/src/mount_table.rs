@@ -53,6 +53,11 @@ pub fn topmost(table: &[u8], mountpoint: &Path) -> Option<Entry> {
     entries(table).rfind(|entry| entry.point == mountpoint)
 }
 
+/// The mount that holds `path`, which need not exist: the topmost one on the nearest mount point at or above it.
+pub fn holding(table: &[u8], path: &Path) -> Option<Entry> {
+    entries(table).filter(|entry| path.starts_with(&entry.point)).max_by_key(|entry| entry.point.as_os_str().len())
+}
+
 /// The source of the topmost mount on `mountpoint`, if that is a BrickFS mount.
 pub fn source_on(table: &[u8], mountpoint: &Path) -> Option<String> {
     topmost(table, mountpoint).filter(|entry| entry.fs_type == FS_TYPE).map(|entry| entry.source)
