@@ -2,6 +2,7 @@
 //! directory can be made or is empty, whose it is, and that no other brick is in or around it. Nothing
 //! here changes anything.
 
+use crate::manager::brick_contents::check_contents;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{check_apart, is_normal_path};
 use brickfs_common::cluster::map::MemberMap;
@@ -215,47 +216,6 @@ fn check_ancestors(brick: &BrickPath, resolved: &Path) -> anyhow::Result<()> {
             let whose = whose.map_or_else(String::new, |name| format!(" of volume '{name}'"));
             bail!("brick {brick} is inside {}, a brick{whose}: use a directory outside it", ancestor.display());
         }
-    }
-    Ok(())
-}
-
-/// An existing directory must be nobody's brick and empty.
-fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result<()> {
-    let path = Path::new(&brick.path);
-    match read_identity(path) {
-        Ok(None) => (),
-        Ok(Some(identity)) => {
-            let known = state.volumes.values().any(|volume| volume.map.id == identity.volume);
-            let name = identity.volume_name;
-            let whose = match (identity.cluster == state.cluster, known) {
-                (true, true) if state.bricks().any(|(_, used)| used.brick == identity.brick) => {
-                    format!("volume '{name}'")
-                }
-                (true, true) => format!("volume '{name}' that was removed, or left by an interrupted command"),
-                // Its record would tell, on this node alone; what it says is over within these minutes.
-                (true, false) => bail!(
-                    "brick {brick} holds a brick of volume '{name}', which does not exist: an interrupted create \
-                     is cleaned up within 2 minutes; if the volume was deleted, empty this directory or use \
-                     another one"
-                ),
-                (false, _) => format!("volume '{name}' of another cluster ({})", identity.cluster),
-            };
-            bail!(
-                "brick {brick} holds a brick of {whose}: use another directory, or empty this one if nobody needs it"
-            );
-        }
-        Err(error) => bail!(
-            "brick {brick} holds a {DOT_DIR} that cannot be read ({error:#}): use another directory, or empty this one \
-             if nobody needs it"
-        ),
-    }
-    let mut entries = fs::read_dir(path).with_context(|| format!("brick {brick}: cannot list it"))?;
-    if let Some(entry) = entries.next() {
-        let name = entry.with_context(|| format!("brick {brick}: cannot list it"))?.file_name();
-        let name = shorten(&name.to_string_lossy());
-        bail!(
-            "brick {brick} is not empty (it holds '{name}'): use an empty directory, such as a new subdirectory, or keep its files with 'brickctl volume adopt'"
-        );
     }
     Ok(())
 }

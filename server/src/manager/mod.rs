@@ -16,6 +16,7 @@ mod addresses;
 mod admin_versions;
 mod adoption;
 pub mod backup;
+mod brick_contents;
 mod brick_orders;
 mod brick_path;
 mod bricks;

@@ -1,0 +1,50 @@
+//! Checks what the directory of a new brick already holds. Nothing here changes anything.
+
+use crate::manager::brick_path::BrickPath;
+use anyhow::{Context as _, bail};
+use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::volume_spec::shorten;
+use brickfs_store::format::{DOT_DIR, read_identity};
+use std::fs;
+use std::path::Path;
+
+/// An existing directory must be nobody's brick and empty.
+pub fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result<()> {
+    let path = Path::new(&brick.path);
+    match read_identity(path) {
+        Ok(None) => (),
+        Ok(Some(identity)) => {
+            let known = state.volumes.values().any(|volume| volume.map.id == identity.volume);
+            let name = identity.volume_name;
+            let whose = match (identity.cluster == state.cluster, known) {
+                (true, true) if state.bricks().any(|(_, used)| used.brick == identity.brick) => {
+                    format!("volume '{name}'")
+                }
+                (true, true) => format!("volume '{name}' that was removed, or left by an interrupted command"),
+                // Its record would tell, on this node alone; what it says is over within these minutes.
+                (true, false) => bail!(
+                    "brick {brick} holds a brick of volume '{name}', which does not exist: an interrupted create \
+                     is cleaned up within 2 minutes; if the volume was deleted, empty this directory or use \
+                     another one"
+                ),
+                (false, _) => format!("volume '{name}' of another cluster ({})", identity.cluster),
+            };
+            bail!(
+                "brick {brick} holds a brick of {whose}: use another directory, or empty this one if nobody needs it"
+            );
+        }
+        Err(error) => bail!(
+            "brick {brick} holds a {DOT_DIR} that cannot be read ({error:#}): use another directory, or empty this one \
+             if nobody needs it"
+        ),
+    }
+    let mut entries = fs::read_dir(path).with_context(|| format!("brick {brick}: cannot list it"))?;
+    if let Some(entry) = entries.next() {
+        let name = entry.with_context(|| format!("brick {brick}: cannot list it"))?.file_name();
+        let name = shorten(&name.to_string_lossy());
+        bail!(
+            "brick {brick} is not empty (it holds '{name}'): use an empty directory, such as a new subdirectory, or keep its files with 'brickctl volume adopt'"
+        );
+    }
+    Ok(())
+}
