@@ -1,13 +1,17 @@
 //! Inspects the kernel, the state directory and the bricks of this machine without changing them. `brickd` does this for
 //! `brickctl doctor`, and `brickctl` does it itself while `brickd` is down.
 
+use crate::misplaced::Homes;
 use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
+use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::health::misplaced::Misplaced;
 use brickfs_common::ids::NodeId;
+use brickfs_common::snapshot::drained;
 use brickfs_common::volume_spec::reserve_percent;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
@@ -41,20 +45,34 @@ pub fn is_older(release: &str, than: (u32, u32)) -> bool {
 
 /// Inspects the state directory and, if the cluster state is known, the bricks of the given node.
 pub fn gather(state_dir: &Path, node: Option<(&ClusterState, NodeId)>) -> HostFacts {
-    let mut started = Vec::new();
+    let (mut started, mut of_drained) = (Vec::new(), Vec::new());
     if let Some((state, id)) = node {
+        let homes = Arc::new(Homes::of(state.volumes.values()));
+        let start = |brick: &MemberMap| {
+            let (homes, node, state_dir) = (homes.clone(), brick.node_name.clone(), state_dir.to_owned());
+            Inspection::start(Path::new(&brick.path), move |path| {
+                match homes.find_beside_state(&node, path, &state_dir) {
+                    Some(misplaced) => Err(io::Error::other(misplaced.to_string())),
+                    None => inspect(path),
+                }
+            })
+        };
+        of_drained.extend(drained::bricks(state).filter(|(_, at)| at.node == id).map(|(_, brick)| (0, start(&brick))));
         for volume in state.volumes.values() {
             let (reserve, own) = (reserve_percent(&volume.map.options), volume.bricks().filter(|at| at.node == id));
-            started.extend(own.map(|brick| (reserve, Inspection::start(Path::new(&brick.path)))));
+            started.extend(own.map(|brick| (reserve, start(brick))));
         }
     }
     let deadline = Instant::now() + TIMEOUT;
-    let state = Inspection::start(state_dir).finish(deadline);
+    let state = Inspection::start(state_dir, inspect).finish(deadline);
     let finish = |(reserve_percent, inspection): (u8, Inspection)| BrickFacts {
         reserve_percent,
         directory: inspection.finish(deadline),
     };
-    let bricks = started.into_iter().map(finish).collect();
+    // The status reports everything else about a drained brick.
+    let is_misplaced = |facts: &BrickFacts| facts.directory.error.as_deref().and_then(Misplaced::parse).is_some();
+    let of_drained = of_drained.into_iter().map(finish).filter(is_misplaced);
+    let bricks = started.into_iter().map(finish).chain(of_drained).collect();
     HostFacts { kernel: kernel_release(), state, bricks, ..HostFacts::default() }
 }
 
@@ -65,7 +83,7 @@ struct Inspection {
 }
 
 impl Inspection {
-    fn start(path: &Path) -> Inspection {
+    fn start(path: &Path, inspect: impl FnOnce(&Path) -> io::Result<DirectoryFacts> + Send + 'static) -> Inspection {
         let (sender, result) = mpsc::channel();
         if !blocked().contains(path) {
             let (path, on_failure) = (path.to_owned(), sender.clone());

@@ -10,6 +10,7 @@ pub mod host_facts;
 pub mod ip;
 pub mod listener;
 pub mod log_filter;
+pub mod misplaced;
 pub mod mount_table;
 pub mod open_files;
 pub mod page_cache;

@@ -4,6 +4,7 @@ use super::findings::{About, Check, Findings};
 use crate::output::size;
 use brickfs_client::host_facts::{NO_BIGTIME, NO_JOURNAL, NO_SUBVOLUME, is_older};
 use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
+use brickfs_common::health::misplaced::Misplaced;
 
 /// Below this, `brickd` is about to use up its reserve.
 const STATE_FULL_BYTES: u64 = 16 << 20;
@@ -64,6 +65,9 @@ fn check_brick(about: &mut About<'_>, brick: &BrickFacts, state: &DirectoryFacts
     let disk = &brick.directory;
     let missing =
         "mount its disk and check dmesg; if the disk is lost, see 'Replace a failed disk' in docs/operations.md";
+    if let Some(misplaced) = disk.error.as_deref().and_then(Misplaced::parse) {
+        return about.problem(misplaced.observation(), misplaced.fix());
+    }
     if let Some(error) = &disk.error {
         return about.problem(format!("the brick directory is unavailable: {error}"), missing);
     }

@@ -1,5 +1,6 @@
 //! Turns observations into problems.
 
+use super::misplaced::Misplaced;
 use super::{Cause, Fault, Impact, Observed, ObservedVolume, Problem, Verdict};
 use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::set_report::SetReport;
@@ -31,8 +32,22 @@ pub fn judge(observed: &Observed) -> Verdict {
         sets.insert(map.name.clone(), reports);
     }
     problems.extend(observed.spare_faults.iter().map(|(volume, fault)| problem(fault.clone(), volume.as_deref())));
+    let misplaced = observed.misplaced();
+    problems.iter_mut().for_each(|problem| advise_on_misplaced(problem, &misplaced));
     problems.sort_by_key(|problem| Reverse(problem.impact));
     Verdict { problems, sets }
+}
+
+/// The usual fixes would give up a brick whose disk only has to be mounted elsewhere.
+fn advise_on_misplaced(problem: &mut Problem, misplaced: &[Misplaced]) {
+    if let Some(found) = Misplaced::parse(&problem.message) {
+        problem.fix = found.fix();
+        problem.message = problem.message.replace(&found.to_string(), &found.observation());
+    } else if problem.cause == Cause::DrainedBrickDown
+        && let Some(found) = misplaced.iter().find(|it| problem.message.contains(&format!(" {} ", it.home)))
+    {
+        problem.fix = found.to_string();
+    }
 }
 
 fn problem(Fault { cause, message }: Fault, volume: Option<&str>) -> Problem {

@@ -15,6 +15,7 @@ use brickfs_common::membership::transition::SetChange;
 use brickfs_common::snapshot::split_name;
 use brickfs_common::volume_spec::change_index_bytes;
 use brickfs_common::volume_spec::lease_ms;
+use brickfs_host::misplaced::Homes;
 use brickfs_records::effect::{Effect, Note, Step};
 use brickfs_records::keys::stands_on;
 use brickfs_records::meta::Position;
@@ -53,7 +54,7 @@ use brickfs_volume::sessions::{leases, locks, lost_writes};
 use brickfs_volume::{Slot, Volume, World};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 /// The scan for changes after a power loss begins this long before the last barrier.
 const SCAN_MARGIN_S: i64 = 2;
@@ -236,6 +237,16 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
     volume
 }
 
+/// Says where the disk at a brick's path belongs, if it holds a current brick that is not at its own path.
+fn explain_misplaced(map: &VolumeMap, member: &MemberMap, ways: &Ways) -> Option<anyhow::Error> {
+    // An image has the identity of its brick, at another path.
+    if split_name(&map.name).1.is_some() {
+        return None;
+    }
+    let homes = Homes::of(ways.volumes.lock().unwrap_or_else(PoisonError::into_inner).values());
+    homes.find_beside_state(&member.node_name, Path::new(&member.path), &ways.notes).map(anyhow::Error::msg)
+}
+
 /// Opens the brick of a set on this node; it must be the brick that the map names (R7).
 pub(super) fn open_set(
     applied: u64,
@@ -246,12 +257,13 @@ pub(super) fn open_set(
 ) -> anyhow::Result<(SetEngine, Vec<Effect>)> {
     let member = set.member_on(node).context("the set has no brick here")?;
     let path = Path::new(&member.path);
+    let explain = |error| explain_misplaced(map, member, ways).unwrap_or(error);
     if let Some(reason) = set.describe_recall() {
-        let change = past::recall(map, set, member, ways.machine.now())?;
+        let change = past::recall(map, set, member, ways.machine.now()).map_err(explain)?;
         (ways.manager)(SetAsk { volume: map.id, set: set.id, epoch: set.epoch, change });
         bail!(reason);
     }
-    let (mut store, mut effects) = ways.machine.open_store(map, set, member)?;
+    let (mut store, mut effects) = ways.machine.open_store(map, set, member).map_err(explain)?;
     let open_error = |error| anyhow::anyhow!("cannot open {}: {error}", path.display());
     let lost_power = store.lost_power();
     let lost_writes = lost_writes::find_in_log(set.id, &effects, set.members.len() > 1, lost_power);

@@ -4,9 +4,23 @@ use crate::manager::brick_path::BrickPath;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::volume_spec::shorten;
+use brickfs_host::misplaced::Homes;
 use brickfs_store::format::{DOT_DIR, read_identity};
 use std::fs;
 use std::path::Path;
+
+/// Refuses a disk that holds a current brick which belongs elsewhere. A new brick would keep it in the wrong place.
+pub fn check_disk_is_in_place(brick: &BrickPath, state: &ClusterState, force: bool) -> anyhow::Result<()> {
+    let homes = Homes::of(state.volumes.values());
+    let find = |may_be_shared| homes.find(&brick.node, Path::new(&brick.path), may_be_shared);
+    if let Some(misplaced) = find(true) {
+        bail!("{misplaced}");
+    }
+    if !force && let Some(misplaced) = find(false) {
+        bail!("{misplaced}, or use --force if both nodes run on this machine");
+    }
+    Ok(())
+}
 
 /// An existing directory must be nobody's brick and empty.
 pub fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result<()> {
@@ -14,11 +28,15 @@ pub fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result
     match read_identity(path) {
         Ok(None) => (),
         Ok(Some(identity)) => {
+            if let Some((volume, home)) = Homes::of(state.volumes.values()).get(identity.brick, identity.incarnation) {
+                let home = format!("{}:{}", home.node_name, home.path);
+                bail!("brick {brick} holds brick {home} of volume '{volume}', which is in use: use another directory");
+            }
             let known = state.volumes.values().any(|volume| volume.map.id == identity.volume);
             let name = identity.volume_name;
             let whose = match (identity.cluster == state.cluster, known) {
                 (true, true) if state.bricks().any(|(_, used)| used.brick == identity.brick) => {
-                    format!("volume '{name}'")
+                    format!("volume '{name}' from before a reset")
                 }
                 (true, true) => format!("volume '{name}' that was removed, or left by an interrupted command"),
                 // Its record would tell, on this node alone; what it says is over within these minutes.

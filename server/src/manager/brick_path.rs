@@ -2,7 +2,7 @@
 //! directory can be made or is empty, whose it is, and that no other brick is in or around it. Nothing
 //! here changes anything.
 
-use crate::manager::brick_contents::check_contents;
+use crate::manager::brick_contents::{check_contents, check_disk_is_in_place};
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{check_apart, is_normal_path};
 use brickfs_common::cluster::map::MemberMap;
@@ -78,6 +78,7 @@ pub fn check_brick_but(
     force: bool,
     but: Option<BrickId>,
 ) -> anyhow::Result<CheckedBrick> {
+    check_disk_is_in_place(&brick, state, force)?;
     let checked = locate_brick(brick, state, but)?;
     if checked.existing.is_some() {
         check_contents(&checked.brick, state)?;

@@ -84,6 +84,7 @@ fn observe(manager: &Manager, purpose: Purpose<'_>) -> anyhow::Result<(Arc<Clust
     observed.volumes = volumes.into_iter().map(ObservedVolume::new).collect();
     let mut inquiry = Inquiry { manager, state: &state, timeout, silent: BTreeMap::new() };
     observed.volumes.chunks_mut(VOLUMES_AT_ONCE).try_for_each(|volumes| inquiry.ask(volumes))?;
+    observed.locate_missing_bricks();
     Ok((state, observed))
 }
 

@@ -14,6 +14,7 @@ use crate::manager::brick_orders::BrickOrder;
 use crate::manager::brick_path::{BrickPath, check_brick, check_brick_but, parse_brick};
 use crate::manager::create::{make_brick, node_names, undo};
 use crate::manager::heal::precheck::{Change, require_agreement};
+use crate::manager::health::{Purpose, assess};
 use crate::manager::node::now_ms;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
 use crate::manager::reset_set::with_names;
@@ -22,6 +23,7 @@ use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::command::{BrickAt, Command, NewBrick, Refusal, ReplaceBrick, apply};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
+use brickfs_common::health::misplaced::Misplaced;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::volume_spec::shorten;
 use brickfs_store::format::{BrickIdentity, read_identity};
@@ -188,6 +190,7 @@ pub(super) fn reset_brick(
     let found = find_brick(&state, name, brick)?;
     let (at, node) = (found.at(), found.member.node);
     let command = Command::RenewBrick(at);
+    refuse_if_misplaced(manager, &found, force)?;
     try_out(&state, &command)?;
     if !manager.volume(name)?.started {
         bail!("volume '{name}' is stopped, so its other replicas cannot be checked: start it first");
@@ -198,6 +201,18 @@ pub(super) fn reset_brick(
     manager.asker().check_source(at.volume, found.set.id, at.brick)?;
     manager.give_one(node, BrickOrder::MakeReady { at, force, made_ms: now_ms(), applied: state.applied })?;
     manager.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
+}
+
+/// Refuses a reset if the status shows swapped disks. Only the status knows that the brick was found at another path, such
+/// as that of a spare.
+fn refuse_if_misplaced(manager: &Manager, found: &Found<'_>, force: bool) -> anyhow::Result<()> {
+    let observed = assess(manager, Purpose::Volume(&found.volume.map.name))?.observed;
+    let outage = observed.volumes.first().and_then(|volume| volume.outage(found.member));
+    let Some(misplaced) = outage.and_then(|fault| Misplaced::parse(&fault.message)) else { return Ok(()) };
+    // A node on the same machine may have a brick beside this one, see `Homes::find`.
+    let (path, home) = (parse_brick(&misplaced.found_at)?.path, parse_brick(&misplaced.home)?.path);
+    let may_be_shared = path == home && path != found.member.path;
+    if force && may_be_shared { Ok(()) } else { bail!("{misplaced}") }
 }
 
 /// Makes one brick of this node that is about to take the place of another one. Its record is that of a create with one

@@ -68,7 +68,7 @@ fn find_at_path(map: &VolumeMap, set: &SetMap, member: &MemberMap, now: Timestam
     let hint = match set.members.len() {
         1 => String::new(),
         _ => format!(
-            "; to refill the disk that is mounted there now from the other replicas, run 'brickctl volume \
+            "; only if a new disk is mounted there, refill it from the other replicas with 'brickctl volume \
              reset-brick {} {}:{}'",
             map.name, member.node_name, member.path
         ),

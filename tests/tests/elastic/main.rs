@@ -39,4 +39,5 @@ mod snapshots;
 mod space;
 mod spares;
 mod striped_files;
+mod swapped_disks;
 mod unnamed_files;
