@@ -3,6 +3,7 @@
 //! here changes anything.
 
 use crate::manager::brick_contents::{check_contents, check_disk_is_in_place};
+use crate::manager::resolved_paths;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::command::{check_apart, is_normal_path};
 use brickfs_common::cluster::map::MemberMap;
@@ -201,8 +202,9 @@ fn check_against_bricks(
     let node = state.node_by_name(&brick.node);
     node.map_or(Ok(()), |node| drained::check_path(state, node, &brick.path))?;
     let counts = |used: &MemberMap| Some(used.node) == node && Some(used.brick) != but;
-    for (volume, used) in state.bricks().filter(|(_, used)| counts(used)) {
-        let used_resolved = fs::canonicalize(&used.path).unwrap_or_else(|_| PathBuf::from(&used.path));
+    let others: Vec<_> = state.bricks().filter(|(_, used)| counts(used)).collect();
+    let targets = resolved_paths::resolve(others.iter().map(|(_, used)| PathBuf::from(&used.path)).collect())?;
+    for ((volume, used), used_resolved) in others.into_iter().zip(targets) {
         check_apart(&brick.to_string(), &brick.path, volume, &used.path)?;
         check_apart(&brick.to_string(), &text(resolved), volume, &text(&used_resolved))?;
     }

@@ -55,6 +55,7 @@ mod reports;
 mod reserve;
 mod reset_set;
 mod resize;
+mod resolved_paths;
 mod restore;
 mod scrub;
 pub mod service;
