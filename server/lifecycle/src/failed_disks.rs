@@ -38,7 +38,7 @@ pub(crate) fn tend(volume: &Volume, node: NodeId, ways: &Ways, retries: bool) ->
     for (set, slot) in map.sets.iter().zip(&state.sets) {
         match (slot, set.member_on(node)) {
             (Slot::Open(engine), Some(member)) if engine.needs_reopening() => failed.push((set, member)),
-            (Slot::Failed(_), Some(member)) if retries && set.members.len() == 1 => closed.push((set.id, member)),
+            (Slot::Failed(_), Some(member)) if retries && set.members.len() == 1 => closed.push((set, member)),
             _ => {}
         }
     }

@@ -51,7 +51,7 @@ use brickfs_volume::recovery::replay;
 use brickfs_volume::recovery::replay::{first_seq, make_whole, untold};
 use brickfs_volume::recovery::transactions;
 use brickfs_volume::sessions::{leases, locks, lost_writes};
-use brickfs_volume::{Slot, Volume, World};
+use brickfs_volume::{Slot, TO_OPEN, Volume, World};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError};
@@ -184,7 +184,7 @@ pub fn now() -> Timestamp {
 pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways, world: Arc<dyn World>) -> Volume {
     let mut last = Vec::new();
     let (mut results, mut lost) = (Vec::new(), Vec::new());
-    let is_elsewhere = |set: &SetMap| set.member_on(node).is_none() || !world.serves(set.id);
+    let is_elsewhere = |set: &SetMap| set.member_on(node).is_none() || !world.serves(set);
     let mut open = |set: &SetMap| match open_set(applied, &map, set, node, ways) {
         Ok((mut engine, mut effects)) => {
             if !engine.can_fail_over() {
@@ -201,7 +201,11 @@ pub async fn open_volume(applied: u64, map: VolumeMap, node: NodeId, ways: &Ways
             Slot::Failed(line)
         }
     };
-    let mut slot = |set: &SetMap| if is_elsewhere(set) { Slot::Elsewhere } else { open(set) };
+    let mut slot = |set: &SetMap| match is_elsewhere(set) {
+        true => Slot::Elsewhere,
+        false if !world.may_open(set) => Slot::Failed(TO_OPEN.to_owned()),
+        false => open(set),
+    };
     let sets = map.sets.iter().map(&mut slot).collect();
     let volume = Volume::new(map.clone(), sets, world);
     {

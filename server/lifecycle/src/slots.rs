@@ -40,7 +40,7 @@ fn opened(slot: &Slot) -> Option<(BrickId, u64)> {
 
 /// Makes room for new sets, and closes bricks that this map does not name here. Before the map is taken over.
 pub fn close_former(volume: &Volume, map: &VolumeMap, node: NodeId) {
-    let named = |set: &SetMap| named(set, node).filter(|_| volume.world().serves(set.id));
+    let named = |set: &SetMap| named(set, node).filter(|_| volume.world().serves(set));
     let mut state = volume.lock();
     let mut closed = Vec::new();
     for set in &map.sets[state.sets.len().min(map.sets.len())..] {
@@ -106,6 +106,9 @@ pub fn open_missing(volume: &Volume, node: NodeId, ways: &Ways, is_late: bool) -
     let mut has_opened = false;
     for (set, is_new) in sets {
         let set = &map.sets[usize::from(set.0)];
+        if !volume.world().may_open(set) {
+            continue;
+        }
         if is_new || set.member_on(node).is_none_or(|member| failed_disks::may_open(member, ways)) {
             has_opened |= open_again(volume, applied, &map, set, node, ways);
         }
@@ -117,7 +120,9 @@ fn open_again(volume: &Volume, applied: u64, map: &VolumeMap, set: &SetMap, node
     let result = open_set(applied, map, set, node, ways).inspect_err(|_| failed_disks::note_unopened(set, ways));
     let mut state = volume.lock();
     let wanted = state.map.sets.get(usize::from(set.id.0)).and_then(|set| named(set, node));
-    if state.is_stopped || wanted != named(set, node) {
+    // `close_former` empties the slot before the map changes.
+    let is_elsewhere = matches!(state.sets.get(usize::from(set.id.0)), Some(Slot::Elsewhere));
+    if state.is_stopped || is_elsewhere || wanted != named(set, node) {
         // Something else is wanted meanwhile.
         return false;
     }

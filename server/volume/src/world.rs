@@ -4,7 +4,7 @@ use super::{PeerCall, PeerReply};
 use crate::images::Images;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::command::Command;
-use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::cluster::state::{CLUSTER_VERSION, VolumeState};
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
 use brickfs_records::findings::Finding;
@@ -47,8 +47,12 @@ pub trait World: Send + Sync + 'static {
         Box::pin(tokio::time::sleep(time))
     }
     /// Whether this node's brick of a set is served by this `Volume`. If not, it is asked through `send`, like a brick
-    /// of another node. The answer for a set never changes.
-    fn serves(&self, _set: SetId) -> bool {
+    /// of another node. The answer for a brick never changes.
+    fn serves(&self, _set: &SetMap) -> bool {
+        true
+    }
+    /// Whether this `Volume` may open that brick now. Another one of this node may not have closed it yet.
+    fn may_open(&self, _set: &SetMap) -> bool {
         true
     }
     /// The cluster version, as far as this node knows. It never falls, and other nodes may learn of a rise later.

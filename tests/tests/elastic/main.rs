@@ -32,6 +32,7 @@ mod refusals;
 mod released_volume;
 mod replica_count;
 mod reservations;
+mod returning_bricks;
 mod snapshot_obstacles;
 mod snapshot_policy;
 mod snapshot_reports;

@@ -9,7 +9,9 @@
 //! | `served` | opens a volume, brings its shards to each new map, and closes it |
 //! | `opening` | opens the shards, and goes on without those that are late |
 //! | `annexes` | serves a brick that is to replace another one of this node |
-//! | `placement` | decides which sets belong to which shard |
+//! | `placement` | decides which bricks belong to which shard |
+//! | `handover` | moves a set's calls to the shard of its new brick |
+//! | `holders` | keeps two shards from opening one brick |
 //! | `shard_list` | holds the shards, which can be added while the volume runs |
 //! | `leases` | keeps a client's lease in the shards that get none of its calls |
 //! | `shard` | the ways into a shard: replication messages, calls of other sets, questions of the manager |
@@ -23,6 +25,8 @@
 
 mod annexes;
 pub mod closed;
+mod handover;
+mod holders;
 pub mod inquiries;
 mod leases;
 pub mod mounts;
@@ -90,6 +94,9 @@ struct Context {
     ways: Ways,
     scheduler: Arc<Scheduler>,
     images: Arc<Images>,
+    holders: Arc<holders::Holders>,
+    /// Whether this is the context of an annex, with a made-up node.
+    is_annex: bool,
     /// See `Host::note_voter_lost`.
     is_voter_lost: AtomicBool,
 }
@@ -137,8 +144,8 @@ impl Host {
     ) -> Arc<Host> {
         rustix::process::umask(rustix::fs::Mode::empty());
         let images = images_of(node, &ways, scheduler.clone());
-        let context =
-            Context { node, ways, images, scheduler: scheduler.clone(), is_voter_lost: AtomicBool::new(false) };
+        let (scheduler, holders, is_voter_lost) = (scheduler.clone(), Arc::default(), AtomicBool::new(false));
+        let context = Context { node, ways, images, scheduler, holders, is_annex: false, is_voter_lost };
         let (context, nodes, table) = (Arc::new(context), Mutex::default(), Mutex::default());
         Arc::new(Host { cluster, identity_path, closed_comparisons: Default::default(), context, nodes, table })
     }

@@ -70,7 +70,8 @@ impl Host {
     /// This node's part of a view of a volume's activity.
     pub fn report(&self, id: VolumeId, cluster: &ClusterState, view: View) -> anyhow::Result<ActivityReport> {
         let served = self.with_mounts(id)?;
-        let holdings: Option<Vec<_>> = served.ask_all(move |volume| Holdings::of(volume, view)).into_iter().collect();
+        let holdings: Option<Vec<_>> =
+            served.ask_needed(move |volume| Holdings::of(volume, view)).into_iter().collect();
         Ok(served.activity.report((&served.map(), holdings.context(NOT_RESPONDING)?), (cluster, self.node()), view))
     }
 
@@ -105,10 +106,10 @@ impl Host {
     /// Stops renewing a mount's lease. A restart of this node forgets that.
     pub fn begin_eviction(&self, id: VolumeId, mount: ClientId) -> anyhow::Result<()> {
         let (served, mut is_known) = (self.with_mounts(id)?, false);
-        if served.shards().iter().any(|shard| shard.health.is_stalled()) {
+        if served.ask_needed(|_| ()).contains(&None) {
             bail!(NOT_RESPONDING);
         }
-        for marked in served.ask_all(move |volume| mark_evicted(volume, mount)) {
+        for marked in served.ask_needed(move |volume| mark_evicted(volume, mount)) {
             is_known |= marked.context(NOT_RESPONDING)??;
         }
         if is_known {
@@ -124,7 +125,7 @@ impl Host {
             let clients = &volume.lock().clients;
             clients.by_id.get(&mount).is_some_and(|client| client.is_evicted) || clients.ended.contains(&mount)
         };
-        while served.ask_all(is_pending).into_iter().any(|is_pending| is_pending != Some(false)) {
+        while served.ask_needed(is_pending).into_iter().any(|is_pending| is_pending != Some(false)) {
             if started.elapsed() > EVICTION_TIMEOUT {
                 bail!("the lease has not expired yet");
             }

@@ -4,6 +4,8 @@
 //! other sets and the status therefore treat it like any disk that hangs. It asks for no failover, because after a power
 //! loss all replicas can be late at once.
 //!
+//! If no shard opens, the volume waits for the first one, or until it gets a new replica on this node.
+//!
 //! A volume without replicas waits for all shards. The result of a retried call may be in the log of any of them
 //! (`Placement::find_results`), and the call would run twice without it.
 
@@ -17,6 +19,8 @@ use std::time::{Duration, Instant};
 
 /// How long the other shards wait after the first one has opened.
 const LATE_AFTER: Duration = Duration::from_secs(10);
+/// How often a volume without any open shard looks for a new replica.
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 
 /// Yields each late shard with its index, or `None` if opening it has panicked. Ends after the last one.
 pub(super) type Late = mpsc::Receiver<(usize, Option<Arc<Shard>>)>;
@@ -40,13 +44,24 @@ pub(super) fn open_shards(
         lane.spawn(Box::new(move || drop(sender.send((index, catch_unwind(AssertUnwindSafe(open)).ok())))));
     }
     drop(sender);
-    let mut opened: Vec<(usize, Option<Arc<Shard>>)> = results.recv().into_iter().collect();
-    opened.extend(receive_for(&results, LATE_AFTER));
+    let (began, mut opened) = (Instant::now(), Vec::new());
+    while began.elapsed() < LATE_AFTER || !placement.has_new_replica(&served.newest_map()) {
+        match results.recv_timeout(CHECK_EVERY) {
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
+            first => {
+                opened.extend(first.into_iter().chain(receive_for(&results, LATE_AFTER)));
+                break;
+            }
+        }
+    }
     if map.live_sets().any(|set| set.members.len() == 1) {
         opened.extend(results.iter());
     }
     if opened.iter().any(|(_, shard)| shard.is_none()) {
-        opened.into_iter().chain(results).filter_map(|(_, shard)| shard).for_each(|shard| upkeep::stop(&shard.volume));
+        opened.into_iter().chain(results).filter_map(|(_, shard)| shard).for_each(|shard| {
+            upkeep::stop(&shard.volume);
+            shard.holder.release(&[], &[]);
+        });
         return None;
     }
     let find = |index: usize| opened.iter().find(|it| it.0 == index).and_then(|it| it.1.clone());
@@ -56,7 +71,7 @@ pub(super) fn open_shards(
 
 fn placeholder(served: &Arc<Served>, placement: &Arc<Placement>, applied: u64, map: &VolumeMap) -> Arc<Shard> {
     tracing::warn!(volume = %map.name, "a disk is slow to open or hangs: serving the bricks on the other disks meanwhile");
-    // No set is placed at this index.
+    // No brick is placed at this index.
     let shard = Shard::open(served, (placement.clone(), usize::MAX), applied, map);
     shard.health.stall();
     shard

@@ -13,6 +13,7 @@ use futures::executor::block_on;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 /// For client leases, barriers and unfinished transactions.
@@ -47,6 +48,7 @@ pub(super) fn start(served: &Arc<Served>, shard: &Arc<Shard>) {
     });
     timers.every_or_at_new_map(TICK, |served, shard, count| {
         let _reopening = lock(&shard.reopening);
+        shard.holder.follow(&shard.volume);
         if upkeep::open_bricks(&shard.volume, served.context.node, &shard.ways, count.is_multiple_of(RETRY_TICKS)) {
             served.request_reopening();
         }
@@ -67,22 +69,28 @@ struct Timers<'a> {
 
 impl Timers<'_> {
     fn every(&self, pause: Duration, step: Step) {
-        self.shard.worker.spawn(Box::pin(repeat(self.served.clone(), self.shard.clone(), (pause, false), step)));
+        self.shard.worker.spawn(Box::pin(repeat(self.served.clone(), self.shard.clone(), (pause, None), step)));
     }
 
     fn every_or_at_new_map(&self, pause: Duration, step: Step) {
-        self.shard.worker.spawn(Box::pin(repeat(self.served.clone(), self.shard.clone(), (pause, true), step)));
+        let maps = Some(self.shard.map_changes.subscribe());
+        self.shard.worker.spawn(Box::pin(repeat(self.served.clone(), self.shard.clone(), (pause, maps), step)));
     }
 }
 
-async fn repeat(served: Arc<Served>, shard: Arc<Shard>, (pause, follows_maps): (Duration, bool), step: Step) {
-    let (lane, mut maps) = (served.context.scheduler.lane(1), shard.map_changes.subscribe());
+async fn repeat(
+    served: Arc<Served>,
+    shard: Arc<Shard>,
+    (pause, mut maps): (Duration, Option<watch::Receiver<()>>),
+    step: Step,
+) {
+    let lane = served.context.scheduler.lane(1);
     // The timers of a node are spread out, so that few threads can serve them all.
     let mut next_pause = pause.mul_f64(rand::random());
     for round in 1.. {
-        match follows_maps {
-            true => drop(timeout(next_pause, maps.changed()).await),
-            false => sleep(next_pause).await,
+        match &mut maps {
+            Some(maps) => drop(timeout(next_pause, maps.changed()).await),
+            None => sleep(next_pause).await,
         }
         if served.is_stopped() {
             return;
@@ -134,7 +142,7 @@ async fn drive_resizes(served: Arc<Served>, shard: Arc<Shard>) {
             served.note_change();
         }
     };
-    repeat(served, shard, (REPLICA_TICK, true), step).await;
+    repeat(served, shard, (REPLICA_TICK, Some(maps)), step).await;
 }
 
 fn tick_clients(served: &Served, shard: &Shard) {

@@ -4,14 +4,15 @@
 //! Bricks without replicas must share a shard whenever they share a device. They keep no records of their transactions
 //! with each other then, and every later start has to come to the same conclusion.
 //!
-//! A set is placed when it first has a brick on this node, and keeps its shard until the volume is closed. So no two
-//! shards ever serve one set, even if they follow different maps.
+//! A brick is placed when a map first names it on this node, and keeps its shard until the volume is closed. So no two
+//! shards ever open one brick, even if they follow different maps. A set's calls go to the shard of its newest brick
+//! (`handover`). The shard of its former brick may lag behind, which is as safe as a node that does.
 
 use super::opening::receive_for;
 use super::{Context, Shard, lock};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::fop::CallHeader;
-use brickfs_common::ids::{ClientId, SetId};
+use brickfs_common::ids::{BrickId, ClientId, NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
 use brickfs_store::images::btrfs::device_of;
 use brickfs_volume::{Slot, Volume};
@@ -22,15 +23,17 @@ use std::time::Duration;
 /// How long a replica's disk may take to name its device. A shard that waits this long over a map is not stalled yet.
 const DEVICE_PATIENCE: Duration = Duration::from_secs(3);
 
-/// The shard of each set.
-#[derive(Default)]
+/// The shard of each brick and each set.
 pub(super) struct Placement {
+    node: NodeId,
     /// The cluster had two nodes when the volume was opened.
     is_pair: bool,
-    /// The device of each shard. It is held while a shard is added, and taken before `shards` and `Served::life`.
+    /// The device of each shard. It is held while a shard is added, and taken before `bricks`, `sets` and `Served::life`.
     devices: Mutex<Vec<u64>>,
-    /// The shard of each set that has had a brick here. It only grows.
-    shards: Mutex<BTreeMap<SetId, usize>>,
+    /// The shard of each brick that has been here. It only grows.
+    bricks: Mutex<HashMap<BrickId, usize>>,
+    /// The shard that gets the calls of each set that has had a brick here, and the newest state that is known to say so.
+    sets: Mutex<BTreeMap<SetId, (usize, u64)>>,
     /// The unreplicated sets whose bricks did not open with the volume, and why.
     failures: OnceLock<Vec<(SetId, String)>>,
     /// The set of each result that the effect logs held when the volume was opened.
@@ -51,34 +54,51 @@ fn devices_of(sets: &[&SetMap], context: &Context) -> Vec<Option<u64>> {
         false => results.iter().collect(),
     };
     // A replica whose disk is missing or hangs may be on any device, so it gets a number that no device has.
-    let unknown = |set: &SetMap| (set.members.len() > 1).then_some(u64::MAX - u64::from(set.id.0));
+    let unknown = |set: &SetMap| (set.members.len() > 1).then(|| rand::random::<u64>() | 1 << 63);
     sets.iter().map(|&set| found.get(&set.id).copied().flatten().or(unknown(set))).collect()
 }
 
 impl Placement {
+    fn new(node: NodeId, is_pair: bool) -> Placement {
+        let (devices, bricks, sets, failures, results) = Default::default();
+        Placement { node, is_pair, devices, bricks, sets, failures, results }
+    }
+
     /// Looks at the bricks. `is_pair` says that the cluster has two nodes.
     pub fn find(map: &VolumeMap, context: &Context, is_pair: bool) -> Placement {
-        let placement = Placement { is_pair, ..Placement::default() };
+        let placement = Placement::new(context.node, is_pair);
         placement.follow(map, context, |_| ());
         placement
     }
 
-    /// Places the sets that get their first brick here. Each shard calls this before it takes over the map.
-    /// `add_shard` gets the index of each further shard, before any set is placed there.
+    /// The sets whose bricks on this node have no shard yet, and those bricks.
+    fn unplaced<'a>(&self, map: &'a VolumeMap) -> impl Iterator<Item = (&'a SetMap, BrickId)> {
+        let here = map.sets.iter().filter_map(|set| Some((set, set.member_on(self.node)?.brick)));
+        here.filter(|(_, brick)| !lock(&self.bricks).contains_key(brick))
+    }
+
+    /// Whether a map names a replica on this node that has no shard yet.
+    pub fn has_new_replica(&self, map: &VolumeMap) -> bool {
+        self.unplaced(map).any(|(set, _)| set.members.len() > 1)
+    }
+
+    /// Places the bricks that are new here. Each shard calls this before it takes over the map.
+    /// `add_shard` gets the index of each further shard, before any brick is placed there.
     pub fn follow(&self, map: &VolumeMap, context: &Context, add_shard: impl Fn(usize)) {
-        let here = map.sets.iter().filter(|set| set.member_on(context.node).is_some());
-        let new: Vec<&SetMap> = here.filter(|set| !lock(&self.shards).contains_key(&set.id)).collect();
+        let (new, bricks): (Vec<&SetMap>, Vec<BrickId>) = self.unplaced(map).unzip();
         // Reads without a lease look at all local replicas under one lock (PROTOCOL 24).
         let may_stand_in =
             self.is_pair && reads_without_lease(&map.options) && map.live_sets().any(|set| set.members.len() > 1);
         let devices = if may_stand_in && self.count() == 1 { vec![None; new.len()] } else { devices_of(&new, context) };
-        new.iter().zip(devices).for_each(|(set, device)| self.place(set.id, device, &add_shard));
+        for ((set, brick), device) in new.iter().zip(bricks).zip(devices) {
+            self.place(set.id, brick, device, &add_shard);
+        }
     }
 
-    /// Places a set, unless another thread has. Without a device it joins the first shard.
-    fn place(&self, set: SetId, device: Option<u64>, add_shard: impl Fn(usize)) {
+    /// Places a brick, unless another thread has. Without a device it joins the first shard.
+    fn place(&self, set: SetId, brick: BrickId, device: Option<u64>, add_shard: impl Fn(usize)) {
         let mut devices = lock(&self.devices);
-        if lock(&self.shards).contains_key(&set) {
+        if lock(&self.bricks).contains_key(&brick) {
             return;
         }
         if let Some(device) = device.filter(|device| !devices.contains(device)) {
@@ -88,7 +108,37 @@ impl Placement {
             }
             devices.push(device);
         }
-        lock(&self.shards).insert(set, devices.iter().position(|it| Some(*it) == device).unwrap_or(0));
+        let index = devices.iter().position(|it| Some(*it) == device).unwrap_or(0);
+        lock(&self.sets).entry(set).or_insert((index, 0));
+        lock(&self.bricks).insert(brick, index);
+    }
+
+    /// A shard has a set's brick by the state `applied`. Returns the shard that the set has to be taken from, if any.
+    pub fn confirm(&self, set: SetId, index: usize, applied: u64) -> Option<usize> {
+        let mut sets = lock(&self.sets);
+        let (current, since) = sets.get_mut(&set).filter(|(_, since)| *since < applied)?;
+        if *current == index {
+            *since = applied;
+        }
+        Some(*current).filter(|current| *current != index)
+    }
+
+    /// Sends a set's calls to a shard, unless a newer state has decided that already.
+    pub fn direct(&self, set: SetId, index: usize, applied: u64) {
+        if let Some(entry) = lock(&self.sets).get_mut(&set).filter(|(_, since)| *since < applied) {
+            *entry = (index, applied);
+        }
+    }
+
+    /// The shard of this node's brick of a set, once it is placed.
+    pub fn index_of_brick(&self, set: &SetMap) -> Option<usize> {
+        lock(&self.bricks).get(&set.member_on(self.node)?.brick).copied()
+    }
+
+    /// Whether a shard has had sets, and all of them have moved to other shards.
+    pub fn is_vacated(&self, index: usize) -> bool {
+        let has_had_bricks = lock(&self.bricks).values().any(|it| *it == index);
+        has_had_bricks && lock(&self.sets).values().all(|(it, _)| *it != index)
     }
 
     /// The number of shards, which is at least 1.
@@ -98,7 +148,7 @@ impl Placement {
 
     /// The shard that answers for a set, also if that only means saying that the set is elsewhere.
     pub fn index_of(&self, set: SetId) -> usize {
-        lock(&self.shards).get(&set).copied().unwrap_or(0)
+        lock(&self.sets).get(&set).map_or(0, |(index, _)| *index)
     }
 
     /// Tells all shards which unreplicated bricks have not opened. Those stay closed in this run, so no fsync should wait for them.
@@ -147,21 +197,33 @@ mod tests {
 
     #[test]
     fn bricks_share_a_shard_exactly_if_they_share_a_device() {
-        let (placement, added) = (Placement::default(), Mutex::new(Vec::new()));
+        let (placement, added) = (Placement::new(NodeId([1; 16]), false), Mutex::new(Vec::new()));
         assert_eq!(placement.count(), 1);
         for (set, device) in (0..).zip([None, Some(7), Some(3), Some(7), None, Some(9), Some(3)]) {
-            placement.place(SetId(set), device, |index| lock(&added).push(index));
+            placement.place(SetId(set), BrickId([set as u8; 16]), device, |index| lock(&added).push(index));
         }
         assert_eq!([0, 1, 2, 3, 4, 5, 6, 100].map(|set| placement.index_of(SetId(set))), [0, 0, 1, 0, 0, 2, 1, 0]);
         assert_eq!((placement.count(), lock(&added).clone()), (3, vec![1, 2]));
     }
 
     #[test]
-    fn a_set_is_placed_after_its_shard_exists_and_stays_there() {
-        let placement = Placement::default();
-        placement.place(SetId(1), Some(7), |_| panic!("the first shard exists"));
-        placement.place(SetId(0), Some(3), |_| assert_eq!(placement.index_of(SetId(0)), 0));
-        placement.place(SetId(0), Some(5), |_| panic!("the set has a shard"));
+    fn a_brick_is_placed_after_its_shard_exists_and_stays_there() {
+        let (placement, brick) = (Placement::new(NodeId([1; 16]), false), BrickId([0; 16]));
+        placement.place(SetId(1), BrickId([1; 16]), Some(7), |_| panic!("the first shard exists"));
+        placement.place(SetId(0), brick, Some(3), |_| assert_eq!(placement.index_of(SetId(0)), 0));
+        placement.place(SetId(0), brick, Some(5), |_| panic!("the brick has a shard"));
         assert_eq!(placement.index_of(SetId(0)), 1);
+    }
+
+    #[test]
+    fn a_shard_that_lags_behind_does_not_take_a_set_back() {
+        let (placement, set) = (Placement::new(NodeId([1; 16]), false), SetId(0));
+        placement.place(set, BrickId([1; 16]), Some(7), |_| ());
+        placement.place(set, BrickId([2; 16]), Some(3), |_| ());
+        assert_eq!((placement.index_of(set), placement.confirm(set, 1, 6)), (0, Some(0)));
+        placement.direct(set, 1, 6);
+        assert_eq!((placement.confirm(set, 1, 9), placement.confirm(set, 0, 8)), (None, None));
+        placement.direct(set, 0, 8);
+        assert_eq!((placement.index_of(set), placement.is_vacated(0)), (1, true));
     }
 }

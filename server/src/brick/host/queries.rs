@@ -24,6 +24,15 @@ impl Served {
     ) -> Vec<Option<T>> {
         block_on(join_all(self.shards().iter().map(|shard| shard.ask(question.clone()))))
     }
+
+    /// The same as `ask_all`, without the silent shards whose sets have all moved away.
+    pub(super) fn ask_needed<T: Send + 'static>(
+        &self,
+        question: impl FnOnce(&Volume) -> T + Clone + Send + 'static,
+    ) -> Vec<Option<T>> {
+        let answers = self.ask_all(question).into_iter().enumerate();
+        answers.filter(|(index, answer)| answer.is_some() || !self.is_vacated(*index)).map(|(_, it)| it).collect()
+    }
 }
 
 impl Host {
@@ -102,7 +111,7 @@ impl Host {
         let mut bricks = Vec::new();
         for served in open {
             for set in served.newest_map().sets.iter().filter(|set| set.members.len() > 1) {
-                let shard = served.shard_of(set.id);
+                let Some(shard) = served.index_of_brick(set).map(|index| &served.shards()[index]) else { continue };
                 if shard.health.is_stalled() || lock(&shard.unopened).contains(&set.id) {
                     bricks.extend(set.member_on(self.node()).map(|member| member.brick));
                 }

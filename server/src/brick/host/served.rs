@@ -7,13 +7,14 @@
 //!                                                                          └────────────────────┘
 //! ```
 
+use super::handover::LocalFailovers;
 use super::leases::Leases;
 use super::placement::Placement;
 use super::shard::Shard;
 use super::shard_list::ShardList;
-use super::{Context, Silence, lock, opening, periodic, stalls};
+use super::{Context, Silence, handover, lock, opening, periodic, stalls};
 use crate::brick::activity::Activity;
-use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::fop::{CallHeader, Fop};
 use brickfs_common::ids::{ClientId, SetId, VolumeId};
 use brickfs_lifecycle::failed_disks::before_stop;
@@ -60,8 +61,6 @@ pub struct Served {
     /// Set when the bricks are open. Never empty.
     shards: OnceLock<ShardList>,
     life: Mutex<Life>,
-    /// The annexes that are closing a brick which has joined its set.
-    joined: Mutex<Vec<(SetId, Arc<Served>)>>,
     /// Signals the end of each step.
     progress: Condvar,
     /// Set under the lock of `life`.
@@ -84,7 +83,11 @@ struct Life {
     wanted: Version,
     /// The newest map that a shard has taken over. Clients are told this one.
     shown: Version,
+    /// Up to that map.
+    local_failovers: LocalFailovers,
     is_opening: bool,
+    /// A thread is giving shards to new replicas.
+    is_placing: bool,
     /// When the start or the stop was asked for.
     asked_at: Instant,
     /// By shard.
@@ -110,7 +113,7 @@ impl Follower {
 
 impl Life {
     fn is_closed(&self) -> bool {
-        !self.is_opening && self.followers.iter().all(|follower| follower.is_closed)
+        !self.is_opening && !self.is_placing && self.followers.iter().all(|follower| follower.is_closed)
     }
 }
 
@@ -123,8 +126,15 @@ impl Served {
         closing: Vec<Arc<Served>>,
     ) -> Arc<Served> {
         let (id, activity, wanted) = (map.id, Activity::new(&map), Version { applied, map: Arc::new(map) });
-        let life =
-            Life { shown: wanted.clone(), wanted, is_opening: true, asked_at: Instant::now(), followers: Vec::new() };
+        let life = Life {
+            shown: wanted.clone(),
+            local_failovers: LocalFailovers::default(),
+            wanted,
+            is_opening: true,
+            is_placing: false,
+            asked_at: Instant::now(),
+            followers: Vec::new(),
+        };
         let served = Arc::new(Served {
             id,
             activity,
@@ -134,7 +144,6 @@ impl Served {
             placement: OnceLock::new(),
             shards: OnceLock::new(),
             life: Mutex::new(life),
-            joined: Mutex::default(),
             progress: Condvar::new(),
             is_stopped: AtomicBool::new(false),
             wants_reopening: AtomicBool::new(false),
@@ -154,6 +163,7 @@ impl Served {
             let mut life = lock(&served.life);
             life.is_opening = false;
             served.wake_followers(&mut life);
+            served.wake_placer(&mut life);
             served.progress.notify_all();
         });
         served
@@ -167,7 +177,6 @@ impl Served {
     /// Opens all shards at once. `None` if that panics.
     fn open(self: &Arc<Self>, is_pair: bool) -> Option<()> {
         let Version { applied, map } = lock(&self.life).wanted.clone();
-        self.await_annexes(|_| true);
         let placement = self.placement.get_or_init(|| Arc::new(Placement::find(&map, &self.context, is_pair)));
         let (shards, late) = opening::open_shards(self, placement, applied, &map)?;
         placement.find_results(&map, &shards);
@@ -218,7 +227,7 @@ impl Served {
     }
 
     /// Adds a shard without bricks, so this waits for no disk. It gets them with its next map, as a node without bricks
-    /// would. The caller is another shard's step, which keeps the volume from counting as closed meanwhile.
+    /// would. The caller is the placer or another shard's step, which keeps the volume from counting as closed meanwhile.
     fn add_shard(self: &Arc<Self>, placement: &Arc<Placement>, index: usize) {
         let Version { applied, map } = lock(&self.life).shown.clone();
         let shard = Shard::open(self, (placement.clone(), index), applied, &map);
@@ -231,19 +240,25 @@ impl Served {
         self.wake_followers(&mut lock(&self.life));
     }
 
-    /// Keeps a set's shard from following further maps until a stopped annex has closed the set's new brick.
-    pub(super) fn take_over_from(&self, set: SetId, annex: Arc<Served>) {
-        lock(&self.joined).push((set, annex));
-    }
-
-    /// Waits for the stopped annexes of some sets. Returns whether there were any.
-    fn await_annexes(&self, concerns: impl Fn(SetId) -> bool) -> bool {
-        let mut joined = lock(&self.joined);
-        let (awaited, others): (Vec<_>, Vec<_>) = joined.drain(..).partition(|(set, _)| concerns(*set));
-        *joined = others;
-        drop(joined);
-        awaited.iter().for_each(|(_, annex)| annex.await_closed());
-        !awaited.is_empty()
+    /// Gives a thread to the placing of new replicas. Each shard's step does the same, but all of them may hang.
+    fn wake_placer(self: &Arc<Self>, life: &mut Life) {
+        let Version { applied, map } = life.wanted.clone();
+        let is_free = self.is_open() && !life.is_opening && !life.is_placing && !self.is_stopped();
+        let Some(placement) = self.placement.get().filter(|it| is_free && it.has_new_replica(&map)).cloned() else {
+            return;
+        };
+        life.is_placing = true;
+        self.on_thread(move |served| {
+            // After a panic, the shards' steps run into the same one and report it.
+            let place = || placement.follow(&map, &served.context, |index| served.add_shard(&placement, index));
+            drop(catch_unwind(AssertUnwindSafe(place)));
+            let mut life = lock(&served.life);
+            life.is_placing = false;
+            if life.wanted.applied > applied {
+                served.wake_placer(&mut life);
+            }
+            served.progress.notify_all();
+        });
     }
 
     pub(super) fn update(self: &Arc<Self>, applied: u64, map: VolumeMap) {
@@ -252,6 +267,7 @@ impl Served {
         if applied > life.wanted.applied {
             life.wanted = Version { applied, map: Arc::new(map) };
             self.wake_followers(&mut life);
+            self.wake_placer(&mut life);
         }
     }
 
@@ -282,21 +298,23 @@ impl Served {
     /// Closes a shard, or brings it to the newest map.
     fn take_step(self: &Arc<Self>, index: usize) {
         let (shard, wanted, is_stopped) = (&self.shards()[index], lock(&self.life).wanted.clone(), self.is_stopped());
-        let has_new_brick = self.await_annexes(|set| self.index_of(set) == index);
+        let (mut has_other_bricks, mut clients) = (false, Vec::new());
         let step = || match is_stopped {
             true => {
+                if self.context.is_annex {
+                    // The mounts that the primary has named. If the brick leads next, it has to wait for them.
+                    clients = shard.volume.lock().clients.behind(SetId(0), u64::MAX);
+                }
                 before_stop(&shard.volume, self.context.node, &shard.ways);
                 upkeep::stop(&shard.volume);
                 drop(lock(&shard.reopening));
             }
-            false => {
-                if let Some(placement) = self.placement.get() {
-                    placement.follow(&wanted.map, &self.context, |index| self.add_shard(placement, index));
-                }
-                upkeep::update_map(&shard.volume, self.context.node, wanted.applied, (*wanted.map).clone());
-            }
+            false => has_other_bricks = self.take_over_map(index, &wanted),
         };
         let has_panicked = catch_unwind(AssertUnwindSafe(step)).is_err();
+        if is_stopped {
+            shard.holder.release(&[], &clients);
+        }
         if has_panicked {
             tracing::error!(volume = %wanted.map.name, "cannot apply a change of the cluster state to the bricks: restart brickd");
         }
@@ -305,18 +323,38 @@ impl Served {
         life.followers[index] =
             Follower { applied: wanted.applied, busy_since: None, is_closed: is_stopped, has_panicked };
         let is_news = !is_stopped && wanted.applied > life.shown.applied;
+        let mut has_failed_over = false;
         if is_news {
-            life.shown = wanted.clone();
+            let before = std::mem::replace(&mut life.shown, wanted.clone());
+            has_failed_over = life.local_failovers.note(self.context.node, &before.map, &wanted.map);
         }
         self.wake_followers(&mut life);
         self.progress.notify_all();
         drop(life);
-        if has_new_brick || wanted.map.elastic.is_some() {
+        if has_other_bricks || wanted.map.elastic.is_some() {
             shard.map_changes.send_replace(());
         }
         if is_news {
             self.note_change();
         }
+        if let Some(list) = self.shards.get().filter(|_| has_failed_over) {
+            list.note_move();
+        }
+    }
+
+    /// Returns whether the map names other bricks on this node than the shard's previous one.
+    fn take_over_map(self: &Arc<Self>, index: usize, Version { applied, map }: &Version) -> bool {
+        let (shard, node) = (&self.shards()[index], self.context.node);
+        if let Some((placement, list)) = self.placement.get().zip(self.shards.get()) {
+            placement.follow(map, &self.context, |index| self.add_shard(placement, index));
+            if handover::receive_sets(self, placement, (index, shard), (*applied, map)) {
+                list.note_move();
+            }
+        }
+        let previous = shard.volume.lock().map.clone();
+        upkeep::update_map(&shard.volume, node, *applied, VolumeMap::clone(map));
+        let brick = |set: &SetMap| set.member_on(node).map(|member| member.brick);
+        previous.sets.iter().filter_map(brick).ne(map.sets.iter().filter_map(brick))
     }
 
     fn wait<'a>(&self, life: MutexGuard<'a, Life>) -> MutexGuard<'a, Life> {
@@ -328,15 +366,18 @@ impl Served {
         let mut life = lock(&self.life);
         let wanted = life.wanted.applied;
         loop {
-            let mut behind = life.followers.iter().zip(self.shards()).filter(|(it, _)| self.is_behind(it, wanted));
-            if !life.is_opening && behind.clone().next().is_none() {
+            // A shard that hangs on a replaced brick delays only a stop.
+            let counts = |index| self.is_stopped() || !self.is_vacated(index);
+            let all = life.followers.iter().zip(self.shards()).enumerate();
+            let mut behind = all.filter(|(index, (it, _))| self.is_behind(it, wanted) && counts(*index));
+            if !life.is_opening && !life.is_placing && behind.clone().next().is_none() {
                 let has_not_opened = !self.is_open() && !self.is_stopped();
                 return (has_not_opened || life.followers.iter().any(|it| it.has_panicked))
                     .then_some(Unsettled::Panicked);
             }
             let gives_up = match life.is_opening || self.is_stopped() {
                 true => life.asked_at.elapsed() > PATIENCE,
-                false => behind.all(|(_, shard)| shard.health.is_stalled()),
+                false => !life.is_placing && behind.all(|(_, (_, shard))| shard.health.is_stalled()),
             };
             if gives_up {
                 return Some(Unsettled::TimedOut);
@@ -390,9 +431,14 @@ impl Served {
         self.shards.get().map_or(&[], ShardList::all)
     }
 
-    /// Signals each new shard from now on. `None` if the volume is not open.
+    /// Signals each new shard from now on, and each set that moves to another one. `None` if the volume is not open.
     pub fn new_shards(&self) -> Option<watch::Receiver<()>> {
         self.shards.get().map(ShardList::changes)
+    }
+
+    /// Whether a handshake with these epochs has to be repeated, because a primary has moved within this node since.
+    pub fn is_outdated(&self, epochs: &[u64]) -> bool {
+        lock(&self.life).local_failovers.outdate(epochs)
     }
 
     /// The index of the shard that runs a call. A retry is readdressed to the set that has its result.
@@ -408,7 +454,17 @@ impl Served {
         self.placement.get().map_or(0, |placement| placement.index_of(set))
     }
 
-    /// That shard.
+    /// The index of the shard that has this node's brick of a set. During a handover, `index_of` still names another one.
+    pub(super) fn index_of_brick(&self, set: &SetMap) -> Option<usize> {
+        self.placement.get()?.index_of_brick(set)
+    }
+
+    /// See `Placement::is_vacated`.
+    pub(super) fn is_vacated(&self, index: usize) -> bool {
+        self.placement.get().is_some_and(|placement| placement.is_vacated(index))
+    }
+
+    /// The shard that answers for a set.
     pub fn shard_of(&self, set: SetId) -> &Arc<Shard> {
         // In this order, because a shard is listed before it gets a set.
         let index = self.index_of(set);

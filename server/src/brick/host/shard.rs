@@ -1,11 +1,12 @@
 //! A `Volume` with the worker and the threads that run it. Everything that decides about the shard's sets runs on its
 //! worker, in the order of arrival. Nothing here waits for the volume's lock on the caller's thread.
 
+use super::holders::Holder;
 use super::placement::Placement;
 use super::probes::Probes;
 use super::stalls::{self, Health};
 use super::{Served, Silence};
-use crate::brick::host::world::ThisNode;
+use crate::brick::host::world::{BrickTest, ThisNode};
 use crate::workers::{Lane, Worker};
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{NodeId, SetId, VolumeId};
@@ -62,7 +63,9 @@ pub struct Shard {
     pub(super) reopening: Mutex<()>,
     /// The ways from this shard to others.
     pub(super) ways: Ways,
-    /// Signals a new map during a layout change, or one with a brick from an annex.
+    /// The replicas that it may have open.
+    pub(super) holder: Arc<Holder>,
+    /// Signals a new map during a layout change, or that there may be a brick to open.
     pub(super) map_changes: watch::Sender<()>,
     silence: Silence,
     files: Lane,
@@ -109,8 +112,13 @@ impl Shard {
         let (worker, background) = (Worker::new(&context.scheduler), context.scheduler.lane(BACKGROUND_THREADS));
         let manager = stalls::unless_deaf(&context.ways.manager, &health);
         let ways = Ways { ask: ask_from(served, index), manager, ..context.ways.clone() };
-        let serves = Box::new(move |set| placement.index_of(set) == index);
-        let world = ThisNode::new(map, &ways, serves, worker.clone(), background.clone(), Some(context.images.clone()));
+        let serves: BrickTest = Box::new(move |set| placement.index_of_brick(set) == Some(index));
+        let map_changes = watch::Sender::new(());
+        let holder = Arc::new(Holder::new(&context.holders, context.node, map.id, map_changes.clone()));
+        holder.take(map, &serves);
+        let own = holder.clone();
+        let tests: (BrickTest, BrickTest) = (serves, Box::new(move |set| own.may_open(set)));
+        let world = ThisNode::new(map, &ways, tests, worker.clone(), background.clone(), Some(context.images.clone()));
         let volume = block_on(open_volume(applied, map.clone(), context.node, &ways, world));
         let limit = |count| Arc::new(Semaphore::new(count));
         Arc::new(Shard {
@@ -121,7 +129,8 @@ impl Shard {
             ways,
             reopening: Mutex::default(),
             probes: Probes::default(),
-            map_changes: watch::Sender::new(()),
+            holder,
+            map_changes,
             silence: served.silence.clone(),
             files: context.scheduler.lane(FILE_THREADS),
             background,
@@ -150,7 +159,7 @@ impl Shard {
     }
 
     /// The task does not begin, or goes no further, once the receiver is dropped.
-    fn spawn_cancellable<F>(&self, task: F) -> oneshot::Receiver<F::Output>
+    pub(super) fn spawn_cancellable<F>(&self, task: F) -> oneshot::Receiver<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
     {

@@ -1,4 +1,4 @@
-//! The shards of a volume. The list changes at most once for each set and every call reads it, so all its editions are
+//! The shards of a volume. The list changes at most twice for each brick and every call reads it, so all its editions are
 //! kept, and readers take no lock.
 
 use super::Shard;
@@ -11,7 +11,7 @@ pub(super) struct ShardList {
     first: Edition,
     /// Lets a shard join the lock tables without locking a volume that may hang.
     locks: NodeLocks,
-    /// Signals each new edition. Its lock orders the writers.
+    /// Signals each new edition, and each set that has moved to another shard. Its lock orders the writers.
     changes: watch::Sender<()>,
 }
 
@@ -52,6 +52,11 @@ impl ShardList {
             }
             self.newest().next.get_or_init(|| Box::new(Edition { shards, next: OnceLock::new() }));
         });
+    }
+
+    /// A set has moved to another shard, or its primary to another brick of this node.
+    pub fn note_move(&self) {
+        self.changes.send_replace(());
     }
 
     /// Signals each change from now on.

@@ -111,7 +111,7 @@ pub(super) async fn watch(served: Arc<Served>, index: usize) {
         if served.is_stopped() {
             continue;
         }
-        let own = || map.sets.iter().filter(|set| served.index_of(set.id) == index);
+        let own = || map.sets.iter().filter(|set| served.index_of_brick(set) == Some(index));
         if has_changed {
             let bricks = own().filter_map(|set| set.member_on(served.context.node));
             report(&map, &bricks.map(|member| member.path.as_str()).collect::<Vec<_>>(), is_stalled);

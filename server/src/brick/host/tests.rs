@@ -4,7 +4,7 @@ use super::volume_tests::{CLIENT, HERE, make, open_volume, ways};
 use super::{Host, Unsettled, lock};
 use crate::workers::EventLoop;
 use brickfs_common::attr::Timestamp;
-use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
+use brickfs_common::cluster::map::{Incoming, MemberMap, SetMap, VolumeMap};
 use brickfs_common::fop::{CallHeader, Fop, Making, ObjectRef};
 use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId};
 use brickfs_common::layout::generation::Layout;
@@ -78,6 +78,54 @@ fn a_stop_waits_for_a_brick_that_is_being_opened() {
     host.stop_volume(map.id);
     assert_eq!(host.settle(None), None);
     assert!(opening.try_lock().is_ok());
+}
+
+fn wait_for(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(30), "{what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn two_bricks_of_a_node_swap_places_and_each_is_opened_once_its_holder_has_let_go() {
+    let dirs = [tempfile::tempdir_in("/dev/shm").unwrap(), tempfile::tempdir_in("/var/tmp").unwrap()];
+    let (first, events) = (make(dirs[0].path()), EventLoop::start(None).unwrap());
+    // The brick that `make` has made will not do: its annex would have the ID of this node.
+    let [old, new] = [0, 1].map(|at| {
+        let (brick, path) = (BrickId([8 + at as u8; 16]), dirs[at].path().join("swapped"));
+        let member = MemberMap { brick, path: path.display().to_string(), ..first.sets[0].members[0].clone() };
+        std::fs::create_dir(&path).unwrap();
+        initialise(&path, &BrickIdentity::of(&first, &first.sets[0], &member), Timestamp::default()).unwrap();
+        member
+    });
+    let map = |epoch: u64, member: &MemberMap, incoming: &MemberMap| {
+        let mut map = first.clone();
+        let set = &mut map.sets[0];
+        (set.epoch, set.primary, set.members[0]) = (epoch, set.members[1].brick, member.clone());
+        set.in_sync = vec![set.primary];
+        set.incoming = Some(Incoming { member: incoming.clone(), replaces: member.brick, since_ms: 0 });
+        map
+    };
+    let host = start(&events, &map(2, &old, &new), ways(dirs[0].path(), &Arc::default()));
+    let online = || -> Vec<BrickId> {
+        host.volume_status(first.id).iter().filter(|brick| brick.online).map(|brick| brick.brick).collect()
+    };
+    wait_for("both are served", || online() == [old.brick, new.brick]);
+
+    // The old brick's shard hangs, and the map in which the new brick was alone is skipped.
+    let served = host.served(first.id).unwrap();
+    let hung = served.shards()[0].volume.lock();
+    host.update_map(3, map(4, &new, &old));
+    wait_for("the new brick is served", || online().contains(&new.brick));
+    assert_eq!((host.settle(None), online()), (None, vec![new.brick]));
+    drop(hung);
+    wait_for("the old brick is in an annex", || online() == [new.brick, old.brick]);
+
+    host.update_map(4, map(6, &old, &new));
+    wait_for("they have swapped again", || online() == [old.brick, new.brick]);
+    assert_eq!((served.shards().len(), served.index_of(SetId(0))), (2, 0));
 }
 
 fn run(volume: &Volume, set: u16, request: u64, fop: Fop) -> Ran {

@@ -2,7 +2,7 @@
 
 use crate::workers::{Lane, Worker};
 use brickfs_common::attr::Timestamp;
-use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, GrantKey, NodeId, SetId, VolumeId};
@@ -20,8 +20,8 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// See `World::serves`.
-pub type Serves = Box<dyn Fn(SetId) -> bool + Send + Sync>;
+/// Answers `World::serves` or `World::may_open`.
+pub type BrickTest = Box<dyn Fn(&SetMap) -> bool + Send + Sync>;
 
 /// The clock and the randomness of this node, and the nodes of the volume's other sets.
 pub struct ThisNode {
@@ -31,7 +31,8 @@ pub struct ThisNode {
     nodes: Mutex<Vec<Option<NodeId>>>,
     ask: AskNode,
     restore: Arc<OnceLock<AskRestore>>,
-    serves: Serves,
+    serves: BrickTest,
+    may_open: BrickTest,
     worker: Arc<Worker>,
     blocking: Lane,
     images: Option<Arc<Images>>,
@@ -50,7 +51,7 @@ impl ThisNode {
     pub fn new(
         map: &VolumeMap,
         ways: &Ways,
-        serves: Serves,
+        (serves, may_open): (BrickTest, BrickTest),
         worker: Arc<Worker>,
         blocking: Lane,
         images: Option<Arc<Images>>,
@@ -64,6 +65,7 @@ impl ThisNode {
             ask,
             restore: ways.restore.clone(),
             serves,
+            may_open,
             worker,
             blocking,
             images,
@@ -78,7 +80,8 @@ impl ThisNode {
     pub fn detached(map: &VolumeMap, ways: &Ways) -> Arc<ThisNode> {
         use crate::workers::EventLoop;
         static SHARED: std::sync::LazyLock<EventLoop> = std::sync::LazyLock::new(|| EventLoop::start(None).unwrap());
-        ThisNode::new(map, ways, Box::new(|_| true), Worker::new(SHARED.scheduler()), SHARED.scheduler().lane(4), None)
+        let all: (BrickTest, BrickTest) = (Box::new(|_| true), Box::new(|_| true));
+        ThisNode::new(map, ways, all, Worker::new(SHARED.scheduler()), SHARED.scheduler().lane(4), None)
     }
 
     fn nodes(&self) -> MutexGuard<'_, Vec<Option<NodeId>>> {
@@ -120,8 +123,12 @@ impl World for ThisNode {
         (self.ask)(node, self.volume, to, call)
     }
 
-    fn serves(&self, set: SetId) -> bool {
+    fn serves(&self, set: &SetMap) -> bool {
         (self.serves)(set)
+    }
+
+    fn may_open(&self, set: &SetMap) -> bool {
+        (self.may_open)(set)
     }
 
     fn cluster_version(&self) -> u32 {

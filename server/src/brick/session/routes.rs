@@ -5,12 +5,12 @@
 //!
 //! A shard that hangs must not hold up the session. If it is stalled at the handshake, or its queue stays full, the session
 //! drops its calls. When the shard responds again the session ends, and the client resends those calls in order.
-//! It also ends when the volume gets a new shard, which needs a handshake.
+//! It also ends when the volume gets a new shard or a set moves to another one, which needs a handshake.
 
 use super::queue::{Combine, Ender, Queue, ReplyTo, Request};
 use crate::brick::host::{Heard, Served};
 use brickfs_common::fop::{Fop, Hello, OwnedLock};
-use brickfs_common::ids::{ClientId, Gfid, NodeId};
+use brickfs_common::ids::{ClientId, Gfid, NodeId, SetId};
 use brickfs_volume::Volume;
 use brickfs_volume::sessions::clients::Owner;
 use brickfs_volume::sessions::handshake::{self, Accepted};
@@ -72,6 +72,10 @@ impl Routes {
         if all.locks_lost && queues.len() > 1 {
             // The client gives up all its locks on this node, and the other shards have to hear that.
             ender.end("the client's lease has expired: reconnect");
+        }
+        if served.is_outdated(&hello.epochs) {
+            // The answer to this handshake has the new map.
+            ender.end(NEW_SHARD);
         }
         Ok((Routes { served, node, client: hello.client, heard, queues }, all))
     }
@@ -136,29 +140,49 @@ impl Routes {
 
 /// Runs one shard's part of a handshake. `None` if the session begins without the shard.
 async fn ask_shard(
-    served: &Served,
+    served: &Arc<Served>,
     index: usize,
     (node, owner): (NodeId, Option<Owner>),
     hello: &Hello,
 ) -> Result<Option<Accepted>, String> {
-    let (shard, (mut part, other_locks)) = (&served.shards()[index], part_for(served, index, hello));
+    let (shard, mut moves) = (&served.shards()[index], served.new_shards().ok_or(NOT_RESPONDING)?);
     // Only the shard knows whether the client still has its locks there.
-    let is_needed = served.shards().len() == 1 || !part.locks.is_empty();
+    let is_needed = served.shards().len() == 1 || has_locks_in(served, index, hello);
+    let (own, hello) = (served.clone(), hello.clone());
     let asked = shard.run(move |volume| async move {
+        // A primary that has not heard yet of its replacement would close the files that a handshake omits.
+        let still_led: BTreeSet<SetId> =
+            volume.lock().bricks().filter(|it| it.is_primary()).map(|it| it.id()).collect();
+        let (mut part, other_locks) = match own.shards().len() {
+            1 => (hello, Vec::new()),
+            _ => part_for(hello, |set| own.index_of(set) == index || still_led.contains(&set)),
+        };
         add_lapsed(&volume, &mut part, other_locks);
         handshake::accept(&volume, node, &part, owner)
     });
-    let answer = if is_needed { Some(asked.await) } else { shard.health.unless_stalled(asked).await };
+    let may_be_replaced = async {
+        moves.changed().await.ok();
+        shard.health.unless_stalled(std::future::pending::<()>()).await
+    };
+    let answer = match is_needed {
+        true => tokio::select! {
+            answer = asked => Some(answer),
+            // The next handshake may not need this shard.
+            _ = may_be_replaced => return Err(NOT_RESPONDING.to_owned()),
+        },
+        false => shard.health.unless_stalled(asked).await,
+    };
     answer.map(|answer| answer.ok_or("the handshake failed inside brickd; see its log")?).transpose()
 }
 
-/// A handshake with only the open files and locks of one shard, and the client's other locks.
-fn part_for(served: &Served, index: usize, hello: &Hello) -> (Hello, Vec<OwnedLock>) {
-    let mut part = hello.clone();
-    if served.shards().len() == 1 {
-        return (part, Vec::new());
-    }
-    part.open_objects.retain(|(object, _)| served.index_of(object.home) == index);
+fn has_locks_in(served: &Served, index: usize, hello: &Hello) -> bool {
+    let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
+    hello.open_objects.iter().any(|(object, _)| locked.contains(&object.gfid) && served.index_of(object.home) == index)
+}
+
+/// A handshake with only the open files and locks of some sets, and the client's other locks.
+fn part_for(mut part: Hello, is_own: impl Fn(SetId) -> bool) -> (Hello, Vec<OwnedLock>) {
+    part.open_objects.retain(|(object, _)| is_own(object.home));
     let locked: HashSet<Gfid> = part.locks.iter().map(|owned| owned.gfid).collect();
     let open = part.open_objects.iter().map(|(object, _)| object.gfid);
     let open: HashSet<Gfid> = open.filter(|gfid| locked.contains(gfid)).collect();

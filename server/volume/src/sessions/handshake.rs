@@ -5,7 +5,7 @@ use super::clients::epoch_of;
 use super::reclaims::{self, Reclaim};
 use super::{lock_terms, locks, orphans};
 use crate::rebalance::holders;
-use crate::{Slot, State, Volume, stripes};
+use crate::{Slot, State, TO_OPEN, Volume, stripes};
 use brickfs_common::fop::{FEATURE_ELASTIC, FEATURE_STRIPES, Hello, ObjectRef};
 use brickfs_common::ids::{Gfid, NodeId, SetId};
 use brickfs_common::leases::FEATURE_LOCAL_OPENS;
@@ -146,5 +146,6 @@ fn take_announced(state: &mut State, hello: &Hello, owner: Option<NodeId>, recla
 fn is_about_to_lead(state: &State, node: NodeId, set: SetId, epoch: u64) -> bool {
     let Some((map, slot)) = state.map.sets.iter().zip(&state.sets).nth(usize::from(set.0)) else { return false };
     let is_primary = map.member_on(node).is_some_and(|member| member.brick == map.primary);
-    epoch > map.epoch || is_primary && matches!(slot, Slot::Open(engine) if !engine.leads())
+    let is_opening = map.members.len() > 1 && matches!(slot, Slot::Failed(why) if why == TO_OPEN);
+    epoch > map.epoch || is_primary && (is_opening || matches!(slot, Slot::Open(engine) if !engine.leads()))
 }

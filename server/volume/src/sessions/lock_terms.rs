@@ -10,7 +10,7 @@
 //! that has granted no lock stores nothing, so locks survive several failovers in quick succession.
 
 use crate::stripes::pieces;
-use crate::{Slot, State, Volume};
+use crate::{Slot, State, TO_OPEN, Volume};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Hello, ObjectRef};
 use brickfs_common::ids::{Gfid, SetId};
@@ -101,7 +101,7 @@ fn epochs_of(hello: &Hello, set: SetId) -> Option<(u64, u64)> {
 }
 
 /// Whether the handshake has to wait for another map: a primary that the client has missed may still grant locks with this
-/// node's consent, or the brick with the record is closed and another replica will take over.
+/// node's consent, or the brick with the record is closed and will be opened, or another replica will take over.
 pub fn is_too_early(state: &State, hello: &Hello) -> bool {
     let locked: HashSet<Gfid> = hello.locks.iter().map(|owned| owned.gfid).collect();
     hello.open_objects.iter().filter(|(file, _)| locked.contains(&file.gfid)).any(|(file, _)| {
@@ -109,8 +109,8 @@ pub fn is_too_early(state: &State, hello: &Hello) -> bool {
             return false;
         };
         let (known, in_sync) = state.map.sets.get(set).map_or((0, 0), |set| (set.epoch, set.in_sync.len()));
-        let fails_over = in_sync > 1 && matches!(state.sets.get(set), Some(Slot::Failed(_)));
-        epoch > known && epoch - 1 > accepted || fails_over && epoch > accepted
+        let will_be_led = matches!(state.sets.get(set), Some(Slot::Failed(why)) if in_sync > 1 || why == TO_OPEN);
+        epoch > known && epoch - 1 > accepted || will_be_led && epoch > accepted
     })
 }
 
