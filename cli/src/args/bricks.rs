@@ -12,7 +12,7 @@ pub struct ReplaceBrick {
     /// The new brick, as NODE:/PATH; the last path component is created
     #[arg(required_unless_present = "stop")]
     pub new: Option<String>,
-    /// Cancel a replacement in progress and keep the old brick
+    /// Cancel a replacement in progress and keep the old brick, or give up a replaced brick that the status names
     #[arg(long, conflicts_with_all = ["new", "force", "no_wait", "no_compare"])]
     pub stop: bool,
     /// Allow a brick on the root file system or on one with unsafe settings

@@ -11,7 +11,7 @@ pub enum SpareCommand {
     Add {
         /// An empty or new directory, as NODE:/PATH
         brick: String,
-        /// Allow the root file system, one with unsafe settings, or one that has a spare already
+        /// Allow the root file system, one with unsafe settings, or a disk that has a replica or a spare already
         #[arg(long)]
         force: bool,
     },

@@ -26,6 +26,9 @@ pub fn replace(global: &Global, door: &Door, order: &ReplaceBrick) -> anyhow::Re
     let ReplaceBrick { name, old, force, no_wait, .. } = order;
     let Some(new) = &order.new else {
         call(door, &AdminCall::VolumeEndReplace { name: name.clone(), old: old.clone() })?;
+        if is_outside(door, name, old) {
+            return print_done(global, &format!("{old} will not return to the volume; its files were not deleted."));
+        }
         let text = "the data already copied to the new brick was not deleted";
         return print_done(global, &format!("{old} stays in the volume; {text}."));
     };
@@ -37,6 +40,12 @@ pub fn replace(global: &Global, door: &Door, order: &ReplaceBrick) -> anyhow::Re
     }
     wait_until_in_sync(global, door, name, new)?;
     print_done(global, &format!("{new} has replaced {old}. The files in the old brick directory were not deleted."))
+}
+
+/// Whether the status shows that a brick is not part of a volume.
+fn is_outside(door: &Door, name: &str, brick: &str) -> bool {
+    let status = call(door, &AdminCall::VolumeStatus { name: name.to_owned() });
+    matches!(status, Ok(AdminResult::Status(it)) if progress_of(&it, &normalise(brick), Duration::ZERO) == Progress::Gone)
 }
 
 /// Another disk for a brick.
@@ -99,7 +108,11 @@ enum Progress {
 fn progress_of(status: &VolumeStatus, brick: &str, age: Duration) -> Progress {
     let is_it = |name: &String| name == brick;
     let Some(report) = status.bricks.iter().find(|it| format!("{}:{}", it.node, it.path) == brick) else {
-        return Progress::Gone;
+        let is_named = |it: &Problem| it.cause == Cause::FormerBrick && it.message.starts_with(&format!("{brick} "));
+        return match status.problems.iter().any(is_named) {
+            true => Progress::OnItsWay("is waiting while the old brick supplies unreadable data".to_owned(), None),
+            false => Progress::Gone,
+        };
     };
     let set = status.sets.iter().find(|set| set.set == report.set);
     if set.is_some_and(|set| set.in_sync.iter().any(is_it) && !set.held.iter().any(|held| held.brick == brick)) {

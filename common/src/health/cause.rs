@@ -115,7 +115,8 @@ causes! {
     ImagesMissing, "images-missing", Degraded,
         "keep the other bricks of its set until the images are healed, which 'brickctl volume jobs VOLUME' shows; \
          during an upgrade, finish that first";
-    SnapshotLost, "snapshot-lost", Damaged, "nothing can bring it back: run 'brickctl snapshot delete VOLUME NAME'";
+    SnapshotLost, "snapshot-lost", Damaged,
+        "unless the status names a former brick, nothing can bring it back: run 'brickctl snapshot delete VOLUME NAME'";
     QuotaLost, "quota-lost", Degraded,
         "if the directory was moved, set the limits on its new path; then run 'brickctl volume quota VOLUME remove PATH' \
          with the old path";
@@ -126,6 +127,9 @@ causes! {
         "once it is filled, acknowledge that with 'brickctl spare remove', which keeps the brick; then add a new spare";
     SpareUnusable, "spare-unusable", Degraded,
         "bring back its node and its disk, or run 'brickctl spare remove' and add an empty directory";
+    FormerBrick, "former-brick", Degraded,
+        "bring back its node and its disk and leave its files alone, because it returns by itself once the other replicas \
+         work; to give it up, run 'brickctl volume replace-brick VOLUME BRICK --stop'";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";
     NoPrimary, "no-primary", Unavailable, "try again in a few seconds, then see the log of brickd on that node";

@@ -131,6 +131,7 @@ impl SetView<'_> {
             let message = "some data fails its checksums and has no good replica, so reading it gives EIO";
             faults.push(Fault::new(Cause::CorruptData, message));
         }
+        faults.extend(crate::spares::returns::faults(self.volume, self.set));
         let statuses = self.set.bricks().filter_map(|member| self.volume.bricks.get(&member.brick));
         for fault in statuses.flat_map(|status| &status.set_faults) {
             if !faults.contains(fault) {

@@ -7,6 +7,7 @@ use crate::health::{Cause, Fault};
 use crate::ids::{BrickId, SetId, VolumeId};
 use crate::membership::left::{Left, LeftReason};
 use crate::membership::transition::SetChange;
+use crate::spares::former::Former;
 use crate::versions::CLUSTER_VERSION_0_4;
 
 /// A replacement waits this long for an old brick that drops out with the last image of a snapshot, as in a reboot.
@@ -38,9 +39,12 @@ pub fn neighbour(volume: &VolumeState, member: &MemberMap, number: u64) -> Optio
 pub(crate) fn record(volume: &mut VolumeState, number: u64, holder: Holder) -> Option<()> {
     let has = |set: &SetMap, holder: &Holder| set.member(holder.0).is_some_and(|it| it.incarnation == holder.1);
     let set = volume.map.live_sets().find(|set| has(set, &holder) && volume.snapshots.restoring.is_none())?;
+    // A former brick may return with its images.
+    let formers = Former::of_set(&volume.map, set.id);
+    let is_former = |holder: &Holder| formers.iter().any(|it| (it.member.brick, it.member.incarnation) == *holder);
     let snapshot = volume.snapshots.all.iter_mut().find(|it| it.number == number)?;
     let holders = snapshot.holders.get_mut(usize::from(set.id.0)).filter(|it| !it.is_empty())?;
-    holders.retain(|other| *other != holder && has(set, other));
+    holders.retain(|other| *other != holder && (has(set, other) || is_former(other)));
     holders.push(holder);
     Some(())
 }

@@ -5,20 +5,31 @@
 //!                         └─ the replacement ends early ─▶ Abandoned
 //! ```
 //!
-//! The Raft leader decides (`plan`), and the commands check its decisions again (`cluster::command::spare`).
+//! The old brick is given up only when its successor is at least as good in data and in room. Until then it is a member, or a
+//! *former brick* that can return (`former`). That holds for an operator's replacements too.
+//!
+//! The Raft leader decides (`plan`, `returns`), and the commands check its decisions again (`cluster::command::spare`).
 //!
 //! `ClusterState` is a released type and cannot gain a field. The pool is therefore an internal value of one volume, and
 //! moves to another if that is deleted. A cluster without volumes has no pool.
 
+mod damage;
 pub mod downtime;
+pub mod fit;
+pub mod former;
 pub mod plan;
 pub mod report;
+pub mod returns;
+#[cfg(test)]
+mod sim;
 #[cfg(test)]
 mod tests;
 
 use crate::cluster::map::MemberMap;
 use crate::cluster::state::ClusterState;
 use crate::ids::{BrickId, NodeId};
+use crate::versions::CLUSTER_VERSION_0_6;
+use downtime::StoredDowntime;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,6 +38,7 @@ use std::sync::Arc;
 pub const SPARES_MAX: usize = 128;
 const OBSTACLES_MAX: usize = 64;
 const PROTECTED_MAX: usize = 1_024;
+const DOWNTIMES_MAX: usize = 1_024;
 const REASON_MAX_CHARS: usize = 400;
 const KEY: &str = "spares";
 
@@ -69,6 +81,9 @@ pub struct Usage {
     pub replaces: String,
     /// How far the replacement is.
     pub stage: Stage,
+    /// See `SpareDisk::room_bytes`. Since cluster version 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub room_bytes: Option<u64>,
 }
 
 /// The stages of a spare that is no longer free.
@@ -92,6 +107,15 @@ pub struct Findings {
     pub obstacles: BTreeMap<BrickId, String>,
     /// Bricks whose history differed from their set's when they were last seen. They may have changes that it lacks.
     pub protected: BTreeSet<BrickId>,
+    /// Which sets free spares are too small for, by `Spare::id`. This and the next fields are empty before cluster version 10.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub remarks: BTreeMap<BrickId, String>,
+    /// The bricks on spares that would shrink their sets. They do not displace a working brick.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub smaller: BTreeSet<BrickId>,
+    /// How long bricks have been down.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub downtimes: BTreeMap<BrickId, StoredDowntime>,
 }
 
 impl Findings {
@@ -104,6 +128,25 @@ impl Findings {
             unusable: limit(self.unusable, SPARES_MAX),
             obstacles: limit(self.obstacles, OBSTACLES_MAX),
             protected: self.protected.into_iter().take(PROTECTED_MAX).collect(),
+            remarks: limit(self.remarks, SPARES_MAX),
+            smaller: self.smaller.into_iter().take(SPARES_MAX).collect(),
+            downtimes: self.downtimes.into_iter().take(DOWNTIMES_MAX).collect(),
+        }
+    }
+
+    /// Adds what the commands of a round have noted since the pool was `before`.
+    pub fn with_news(mut self, before: &Pool, now: &Pool) -> Findings {
+        self.smaller.extend(now.findings.smaller.difference(&before.findings.smaller));
+        self
+    }
+
+    /// Drops what the cluster state would not store.
+    fn for_version(self, cluster_version: u32, pool: &Pool) -> Findings {
+        let Findings { unusable, obstacles, protected, .. } = self.clone();
+        match cluster_version >= CLUSTER_VERSION_0_6 {
+            _ if pool.spares.is_empty() => Findings::default(),
+            true => self,
+            false => Findings { unusable, obstacles, protected, ..Findings::default() },
         }
     }
 }

@@ -1,43 +1,53 @@
-//! Decides what the leader does about overdue bricks: at most one step for each set.
+//! Decides what the leader does about overdue bricks and running replacements: at most one step for each set.
 //!
-//! A replacement that has begun is finished even if the old brick returns, because a half-filled spare is of no use.
+//! A refill continues if the old brick returns, because a half-filled spare is of no use. It pauses if the spare is smaller.
 
-use super::downtime::{Downtimes, has_bad_disk};
-use super::{Findings, Pool, Spare, brick_name};
-use crate::cluster::command::spare::{SpareRefusal, check_dispensable, is_left_behind};
-use crate::cluster::command::{BrickAt, ChangeSet, SetAt};
-use crate::cluster::map::{Incoming, MemberMap, SetMap};
+use super::damage::unreadable;
+use super::downtime::Downtimes;
+use super::fit::{Candidate, SpareDisks, needed_bytes, remark};
+use super::former::{Former, Role};
+use super::returns::Presence;
+use super::{Findings, Pool, brick_name};
+use crate::cluster::command::spare::{Purpose, SpareAction, SpareRefusal, check_dispensable};
+use crate::cluster::command::{BrickAt, ChangeSet, Command, NewBrick, ReplaceBrick, SetAt};
+use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::state::ClusterState;
-use crate::health::{Cause, ObservedVolume};
+use crate::health::Cause;
+use crate::health::ObservedVolume;
 use crate::ids::{BrickId, VolumeId};
 use crate::membership::set::{LeaveReason, Standing};
 use crate::membership::transition::SetChange;
-use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, BTreeSet};
+use crate::snapshot::healing::is_working;
+use crate::versions::CLUSTER_VERSION_0_6;
+use crate::volume_spec::spare_after_ms;
+use std::collections::BTreeSet;
 
-/// The file system of a spare that has passed its test.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct SpareDisk {
-    /// Where it is mounted.
-    pub mount_point: String,
-    /// Its free space.
-    pub available_bytes: u64,
-    /// Whether its files can share blocks.
-    pub has_reflinks: bool,
-}
-
-/// The result of each free spare's test, by `Spare::id`.
-pub type SpareDisks = BTreeMap<BrickId, Result<SpareDisk, String>>;
-
-/// Something to do about an old brick.
+/// Something to do about a set.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// Take it out of sync. In an idle set, no request does that to a brick with a dead disk.
-    Evict(ChangeSet),
-    /// Replace it with the first of these spares that works.
-    Use(Vec<Spare>),
-    /// End its replacement, for this reason.
-    Abandon(String),
+    /// Commit a command. The text is for the audit log.
+    Run(Command, String),
+    /// Replace the old brick with the first of these spares that works.
+    Use(Vec<Candidate>),
+}
+
+impl Step {
+    pub(super) fn spare(action: SpareAction, what: String) -> Step {
+        Step::Run(Command::Spare(action), what)
+    }
+}
+
+impl Candidate {
+    /// The replacement of `old` by a brick with this ID on the spare, and the command that begins it.
+    pub fn command(&self, cluster_version: u32, old: BrickAt, brick: BrickId) -> (ReplaceBrick, Command) {
+        let Candidate { spare, room_bytes, is_smaller } = self.clone();
+        let replacement = ReplaceBrick { old, new: NewBrick { brick, node: spare.node, path: spare.path, weight: 1 } };
+        let action = match cluster_version >= CLUSTER_VERSION_0_6 {
+            true => SpareAction::Fill { replacement: replacement.clone(), room_bytes, is_smaller },
+            false => SpareAction::Use(replacement.clone()),
+        };
+        (replacement, Command::Spare(action))
+    }
 }
 
 /// What the leader knows in one round.
@@ -50,8 +60,10 @@ pub struct Situation<'a> {
     pub volumes: &'a [ObservedVolume],
     /// Includes this observation.
     pub downtimes: &'a Downtimes,
-    /// The free spares.
+    /// The free spares, and the former bricks that `returns::to_test` names.
     pub disks: &'a SpareDisks,
+    /// Includes these tests.
+    pub presence: &'a Presence,
     /// The volumes whose snapshots rely on shared blocks.
     pub need_reflinks: &'a BTreeSet<VolumeId>,
     /// The leader's clock, in milliseconds since 1970.
@@ -59,29 +71,50 @@ pub struct Situation<'a> {
 }
 
 impl Situation<'_> {
-    /// The steps, those for the sets with the fewest replicas first, and what is to be reported.
+    /// The steps, each with the brick that it concerns, those for the sets with the fewest replicas first; and what is to be
+    /// reported.
     pub fn plan(&self) -> (Vec<(BrickAt, Step)>, Findings) {
-        let unusable = self.disks.iter().filter_map(|(id, disk)| Some((*id, disk.as_ref().err()?.clone()))).collect();
-        let mut findings = Findings { unusable, obstacles: BTreeMap::new(), protected: self.protected() };
+        let mut findings =
+            Findings { protected: self.protected(), smaller: self.smaller_spares(), ..Findings::default() };
         let (mut sets, mut steps) = (Vec::new(), Vec::new());
         for volume in self.volumes {
             sets.extend(volume.state.map.live_sets().map(|set| (volume, set)));
         }
         sets.sort_by_key(|(_, set)| set.in_sync.len());
         for (volume, set) in sets {
-            let mut first = None;
+            let outside = self.outside(volume, set);
+            let mut first = outside.iter().find_map(|it| Some((it.member.brick, self.decide_former(volume, set, it)?)));
             for old in &set.members {
-                match self.decide(volume, set, old, findings.protected.contains(&old.brick)) {
-                    Ok(step) => {
-                        let at = BrickAt { volume: volume.state.map.id, brick: old.brick, now_ms: self.now_ms };
-                        first = first.or(step.map(|step| (at, step)));
-                    }
+                match self.decide(volume, set, old, &findings) {
+                    Ok(step) => first = first.or(step.map(|step| (old.brick, step))),
                     Err(why) => drop(findings.obstacles.insert(old.brick, why)),
                 }
             }
-            steps.extend(first);
+            steps.extend(first.map(|(brick, step)| (self.at(volume, brick), step)));
         }
-        (steps, findings)
+        self.judge_spares(&mut findings);
+        findings.downtimes = self.downtimes.to_store();
+        (steps, findings.for_version(self.state.cluster_version, self.pool))
+    }
+
+    pub(super) fn at(&self, volume: &ObservedVolume, brick: BrickId) -> BrickAt {
+        BrickAt { volume: volume.state.map.id, brick, now_ms: self.now_ms }
+    }
+
+    /// The former bricks of a set, except its incoming one.
+    fn outside(&self, volume: &ObservedVolume, set: &SetMap) -> Vec<Former> {
+        let mut formers = Former::of_set(&volume.state.map, set.id);
+        formers.retain(|former| set.member(former.member.brick).is_none());
+        formers
+    }
+
+    fn judge_spares(&self, findings: &mut Findings) {
+        for (id, disk) in self.pool.free().filter_map(|spare| Some((spare.id, self.disks.get(&spare.id)?))) {
+            match disk.as_ref().map_err(String::clone).and_then(|disk| remark(self.volumes, disk)) {
+                Ok(remark) => findings.remarks.extend(remark.map(|remark| (id, remark))),
+                Err(why) => drop(findings.unusable.insert(id, why)),
+            }
+        }
     }
 
     fn protected(&self) -> BTreeSet<BrickId> {
@@ -107,94 +140,115 @@ impl Situation<'_> {
         volume: &ObservedVolume,
         set: &SetMap,
         old: &MemberMap,
-        is_protected: bool,
+        findings: &Findings,
     ) -> Result<Option<Step>, String> {
         match &set.incoming {
+            // Its dead disk may keep the running replacement from ending.
+            Some(_) if is_working(set, old.brick) && self.downtimes.is_overdue(volume, old) => {
+                self.eviction(volume, set, old)
+            }
             Some(incoming) if incoming.replaces == old.brick => {
-                self.supervise(volume, set, (old, incoming), is_protected)
+                self.supervise(volume, set, (old, &incoming.member), findings)
             }
             _ if !self.downtimes.is_overdue(volume, old) => Ok(None),
             Some(_) => Err("another brick of its set is being replaced first".to_owned()),
-            None if is_protected => Err(SpareRefusal::MayBeNewest.to_string()),
-            None => self.replace(volume, set, old).map(Some),
+            None => self.replace(volume, set, old, findings).map(Some),
         }
     }
 
-    fn replace(&self, volume: &ObservedVolume, set: &SetMap, old: &MemberMap) -> Result<Step, String> {
+    fn replace(
+        &self,
+        volume: &ObservedVolume,
+        set: &SetMap,
+        old: &MemberMap,
+        findings: &Findings,
+    ) -> Result<Step, String> {
+        if findings.protected.contains(&old.brick) {
+            return Err(SpareRefusal::MayBeNewest.to_string());
+        }
         check_dispensable(&volume.state, set, old.brick).map_err(|refusal| refusal.to_string())?;
+        let eviction = self.eviction(volume, set, old)?;
+        let step = match (self.candidates(volume, set, old), self.former_for(volume, set, old)) {
+            (Ok(spares), former) if former.is_none() || spares.first().is_some_and(|it| !it.is_smaller) => {
+                Step::Use(spares)
+            }
+            (_, Some(former)) => self.readmit(volume, &former, old, Purpose::Replace),
+            (spares, None) => Step::Use(spares?),
+        };
+        Ok(eviction.unwrap_or(step))
+    }
+
+    /// The step that takes a brick out of sync, if it is in sync. In an idle set, no request does that to a brick with a dead disk.
+    fn eviction(&self, volume: &ObservedVolume, set: &SetMap, old: &MemberMap) -> Result<Option<Step>, String> {
         let working = set.successors(old.brick).filter(|other| volume.outage(other).is_none());
         let sources: Vec<BrickId> = working.map(|other| other.brick).collect();
-        let is_out = is_left_behind(set, old.brick);
+        let is_out = !set.in_sync.contains(&old.brick);
         let has_source = if is_out { sources.contains(&set.primary) } else { sources.len() >= set.min_in_sync() };
         if !has_source {
             return Err("too few other replicas work, so it may have the newest data".to_owned());
         }
-        let spares = self.candidates(volume, set, old)?;
-        if is_out {
-            return Ok(Step::Use(spares));
-        }
-        let successor = sources.first().copied();
-        let change = SetChange::RemoveMember { brick: old.brick, reason: LeaveReason::Lost, successor };
-        let set = SetAt { volume: volume.state.map.id, set: set.id, epoch: set.epoch };
-        Ok(Step::Evict(ChangeSet { set, change, now_ms: self.now_ms }))
+        let change = SetChange::RemoveMember {
+            brick: old.brick,
+            reason: LeaveReason::Lost,
+            successor: sources.first().copied(),
+        };
+        let at = SetAt { volume: volume.state.map.id, set: set.id, epoch: set.epoch };
+        let command = Command::ChangeSet(ChangeSet { set: at, change, now_ms: self.now_ms });
+        Ok((!is_out)
+            .then(|| Step::Run(command, format!("take out of sync {} {}", volume.state.map.name, brick_name(old)))))
     }
 
+    /// A former brick that can replace a member. A predecessor has been retired, so it comes last, and only if its data is needed.
+    fn former_for(&self, volume: &ObservedVolume, set: &SetMap, old: &MemberMap) -> Option<Former> {
+        let has_room = |former: &Former| {
+            let disk = self.disks.get(&former.member.brick).and_then(|disk| disk.as_ref().ok());
+            disk.is_some_and(|disk| disk.total_bytes >= needed_bytes(volume, set))
+        };
+        let is_wanted = |former: &Former| former.role != Role::Predecessor || unreadable(volume, set).is_some();
+        let fits = |former: &Former| self.can_return(set, former, old.brick) && has_room(former) && is_wanted(former);
+        self.outside(volume, set).into_iter().filter(fits).min_by_key(|former| former.role == Role::Predecessor)
+    }
+
+    /// The step for a replacement that is running.
     fn supervise(
         &self,
         volume: &ObservedVolume,
         set: &SetMap,
-        (old, Incoming { member: new, .. }): (&MemberMap, &Incoming),
-        is_protected: bool,
+        (old, new): (&MemberMap, &MemberMap),
+        findings: &Findings,
     ) -> Result<Option<Step>, String> {
-        if self.pool.usage_of(new.brick).is_none() {
-            // An operator has begun this replacement.
-            return Ok(None);
-        }
-        if is_protected && set.standing(old.brick) == Some(Standing::Out) {
-            return Ok(Some(Step::Abandon("the old brick has returned, and may have newer data".to_owned())));
-        }
-        if !self.downtimes.is_overdue(volume, new) {
-            return Ok(None);
-        }
-        if !set.is_whole() {
-            // Without an alternative, the best hope is that this spare returns.
-            self.replace(volume, set, old).map_err(|why| format!("spare {} has failed; {why}", brick_name(new)))?;
-        }
-        Ok(Some(Step::Abandon(volume.outage(new).map_or_else(|| "it is full".to_owned(), |fault| fault.message))))
-    }
-
-    /// The spares that fit, the best first: on another node, so that the old brick stays a member during the refill; as
-    /// large as the set's bricks, so that the set does not shrink; and closest to them in size.
-    fn candidates(&self, volume: &ObservedVolume, set: &SetMap, old: &MemberMap) -> Result<Vec<Spare>, String> {
-        let sources = || set.successors(old.brick).filter_map(|it| volume.bricks.get(&it.brick)).filter(|it| it.online);
-        let used = sources().map(|it| it.total_bytes.saturating_sub(it.free_bytes).saturating_add(it.reserve_bytes));
-        let needed_bytes = used.min().unwrap_or(0);
-        // An empty file system has a few percent less available than its size.
-        let wanted_bytes = sources().map(|it| it.total_bytes / 10 * 9).min().unwrap_or(0);
-        let needs_reflinks = self.need_reflinks.contains(&volume.state.map.id);
-        let (mut fitting, mut reasons) = (Vec::new(), Vec::new());
-        for spare in self.pool.free() {
-            let is_beside =
-                |it: &MemberMap| it.node == spare.node && (it.brick != old.brick || !has_bad_disk(volume, it));
-            let why = match self.disks.get(&spare.id) {
-                _ if self.pool.is_in_maintenance(spare.node, self.now_ms) => "is on a node in maintenance",
-                None | Some(Err(_)) => "is unusable",
-                _ if set.members.iter().any(is_beside) => "is on a node that has a replica of this set",
-                Some(Ok(disk)) if disk.available_bytes < needed_bytes => "is too small",
-                Some(Ok(disk)) if needs_reflinks && !disk.has_reflinks => "lacks the reflinks that snapshots need",
-                Some(Ok(SpareDisk { available_bytes: bytes, .. })) => {
-                    fitting
-                        .push(((spare.node == old.node, *bytes < wanted_bytes, bytes.abs_diff(wanted_bytes)), spare));
-                    continue;
-                }
+        let (at, map) = (self.at(volume, old.brick), &volume.state.map);
+        let stop = |keeps: bool, reason: String| {
+            let what = format!("replace-brick {} {} --stop ({}: {reason})", map.name, brick_name(old), brick_name(new));
+            let action = match keeps && self.state.cluster_version >= CLUSTER_VERSION_0_6 {
+                true => SpareAction::Pause { old: at, new: new.brick, reason },
+                false => SpareAction::Abandon { old: at, new: new.brick, reason },
             };
-            reasons.push(format!("{} {why}", spare.name(self.state)));
+            Some(Step::spare(action, what))
+        };
+        if let Some(former) = Former::find(map, new.brick).filter(|it| it.role == Role::Predecessor) {
+            return Ok(self.why_return_fails(volume, set, &former).and_then(|why| stop(true, why)));
         }
-        fitting.sort_by_key(|(rank, _)| *rank);
-        match (fitting.is_empty(), reasons.is_empty()) {
-            (false, _) => Ok(fitting.into_iter().map(|(_, spare)| spare.clone()).collect()),
-            (true, true) => Err("no spare is free".to_owned()),
-            (true, false) => Err(format!("no spare fits: {}", reasons.join("; "))),
+        let is_spare = self.pool.usage_of(new.brick).is_some();
+        if is_spare && findings.protected.contains(&old.brick) && set.standing(old.brick) == Some(Standing::Out) {
+            return Ok(stop(false, "the old brick has returned, and may have newer data".to_owned()));
+        }
+        let old_works = is_working(set, old.brick) && volume.outage(old).is_none();
+        if findings.smaller.contains(&new.brick) && old_works {
+            return Ok(stop(true, "it is smaller than that brick, which works again".to_owned()));
+        }
+        let failure = spare_after_ms(&map.options).and_then(|limit_ms| self.downtimes.refill_failure(new, limit_ms));
+        let Some(failure) = failure.filter(|_| is_spare || self.state.cluster_version >= CLUSTER_VERSION_0_6) else {
+            return Ok(None);
+        };
+        // Without an alternative, the best hope is that this brick recovers.
+        let mut overdue = set.members.iter().filter(|member| self.downtimes.is_overdue(volume, member));
+        if is_spare && old_works || overdue.any(|member| self.replace(volume, set, member, findings).is_ok()) {
+            return Ok(stop(false, failure.to_owned()));
+        }
+        match self.replace(volume, set, old, findings) {
+            Err(why) if is_spare => Err(format!("spare {} has failed ({failure}); {why}", brick_name(new))),
+            _ => Ok(None),
         }
     }
 }

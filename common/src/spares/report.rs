@@ -43,11 +43,22 @@ impl SpareReport {
         let pool = Pool::of(state);
         let row = |spare: &Spare| {
             let (word, fault) = condition(&pool, spare);
-            SpareRow { brick: spare.name(state), state: word.to_owned(), detail: fault.map(|fault| fault.message) }
+            let remark = pool.findings.remarks.get(&spare.id).filter(|_| spare.usage.is_none()).cloned();
+            SpareRow { brick: spare.name(state), state: word.to_owned(), detail: fault.map(|it| it.message).or(remark) }
         };
         let current = pool.maintenance.iter().filter(|(node, _)| pool.is_in_maintenance(**node, now_ms));
         let maintenance = current.map(|(node, ends_ms)| (node_name(state, *node), *ends_ms)).collect();
         SpareReport { spares: pool.spares.iter().map(row).collect(), maintenance }
+    }
+
+    /// Shows the result of `fit::remark` for a free spare.
+    pub fn judge(&mut self, name: &str, remark: Result<Option<String>, String>) {
+        for row in self.spares.iter_mut().filter(|row| row.brick == name && row.state == "ready") {
+            match &remark {
+                Ok(remark) => row.detail.clone_from(remark),
+                Err(why) => (row.state, row.detail) = ("unusable".to_owned(), Some(unusable(why).message)),
+            }
+        }
     }
 }
 
@@ -63,10 +74,14 @@ impl Usage {
     }
 }
 
+fn unusable(why: &str) -> Fault {
+    Fault::new(Cause::SpareUnusable, format!("this spare is unusable: {why}"))
+}
+
 fn condition(pool: &Pool, spare: &Spare) -> (&'static str, Option<Fault>) {
     let Some(usage) = &spare.usage else {
         return match pool.findings.unusable.get(&spare.id) {
-            Some(why) => ("unusable", Some(Fault::new(Cause::SpareUnusable, format!("this spare is unusable: {why}")))),
+            Some(why) => ("unusable", Some(unusable(why))),
             None => ("ready", None),
         };
     };
@@ -75,7 +90,9 @@ fn condition(pool: &Pool, spare: &Spare) -> (&'static str, Option<Fault>) {
         Stage::Used => ("used", Cause::SpareUsed),
         Stage::Abandoned(_) => ("abandoned", Cause::SpareUnusable),
     };
-    (word, Some(Fault::new(cause, usage.describe())))
+    let is_smaller = cause == Cause::SpareUsed && pool.findings.smaller.contains(&usage.brick);
+    let note = if is_smaller { "; it is smaller, so that brick takes its place back if it returns" } else { "" };
+    (word, Some(Fault::new(cause, usage.describe() + note)))
 }
 
 /// The faults that concern spares, each with its volume. Those of the spares themselves belong to the cluster, so that a

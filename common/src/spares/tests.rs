@@ -1,8 +1,12 @@
 //! The leader's decisions together with the commands, on a pair with brick 1 on node 1 and brick 2 on node 2.
 
 use super::downtime::Downtimes;
-use super::plan::{Situation, SpareDisk, SpareDisks, Step};
+use super::fit::{SpareDisk, SpareDisks};
+use super::former::Former;
+use super::plan::{Situation, Step};
 use super::report::{SpareReport, faults};
+use super::returns::Presence;
+use super::sim::heal_job;
 use super::{Pool, Spare};
 use crate::cluster::command::spare::SpareAction;
 use crate::cluster::command::{BrickAt, ChangeSet, Command, CreateVolume, NewBrick, ReplaceBrick, SetAt, apply};
@@ -64,7 +68,7 @@ impl Site {
 
     fn add(&mut self, on: u8, available_bytes: u64) {
         let (id, mount_point) = (brick(10 + on), "/s".to_owned());
-        self.disks.insert(id, Ok(SpareDisk { mount_point: mount_point.clone(), available_bytes, has_reflinks: false }));
+        self.disks.insert(id, Ok(SpareDisk { available_bytes, total_bytes: available_bytes, ..SpareDisk::default() }));
         let spare = Spare { id, node: node(on), path: "/s/b".into(), mount_point, force: false, usage: None };
         self.run(Command::Spare(SpareAction::Add(spare)));
     }
@@ -96,12 +100,18 @@ impl Site {
     fn observe(&self) -> ObservedVolume {
         let mut volume = ObservedVolume::new(self.state.volumes["v"].clone());
         for member in self.set().bricks() {
-            let mut status = BrickStatus { total_bytes: 100, free_bytes: 60, ..BrickStatus::new(SetId(0), member) };
+            let total_bytes =
+                self.disks.get(&member.brick).into_iter().flatten().next().map_or(100, |it| it.total_bytes);
+            let mut status =
+                BrickStatus { total_bytes, free_bytes: total_bytes - 40, ..BrickStatus::new(SetId(0), member) };
             if let Some(cause) = self.outages.get(&member.brick) {
                 status.take_offline(Fault::new(*cause, "gone"));
             }
             volume.bricks.insert(member.brick, status);
         }
+        let jobs = self.set().catching_up.iter().filter_map(|brick| self.set().member(*brick));
+        let jobs = jobs.map(|member| heal_job(member, self.now_ms, None)).collect();
+        volume.bricks.entry(self.set().primary).and_modify(|status| status.jobs = jobs);
         volume
     }
 
@@ -112,18 +122,16 @@ impl Site {
             let (pool, volumes, now_ms) = (&Pool::of(&self.state), &[self.observe()], self.now_ms);
             self.downtimes.advance(pool, volumes, MINUTE_MS, now_ms);
             let Site { state, downtimes, disks, need_reflinks, .. } = &*self;
-            let (steps, findings) = Situation { state, pool, volumes, downtimes, disks, need_reflinks, now_ms }.plan();
+            let presence = &Presence::default();
+            let (steps, findings) =
+                Situation { state, pool, volumes, downtimes, disks, presence, need_reflinks, now_ms }.plan();
             for (old, step) in steps {
-                let new = self.set().incoming.as_ref().map(|incoming| incoming.member.brick);
                 self.run(match step {
-                    Step::Evict(change) => Command::ChangeSet(change),
-                    Step::Use(spares) => {
-                        Command::Spare(SpareAction::Use(ReplaceBrick { old, ..replacement(old.brick, &spares[0]) }))
-                    }
-                    Step::Abandon(reason) => Command::Spare(SpareAction::Abandon { old, new: new.unwrap(), reason }),
+                    Step::Run(command, _) => command,
+                    Step::Use(spares) => spares[0].command(self.state.cluster_version, old, spares[0].spare.id).1,
                 });
             }
-            self.run(Command::Spare(SpareAction::Note(findings)));
+            self.run(Command::Spare(SpareAction::Note(findings.with_news(pool, &Pool::of(&self.state)).into())));
         }
         SpareReport::of(&self.state, self.now_ms).spares.into_iter().map(|row| row.state).collect()
     }
@@ -142,6 +150,7 @@ fn one_spare_replaces_a_replica_after_thirty_minutes_whoever_leads() {
     assert_eq!(site.after(30), ["ready", "ready"]);
     assert_eq!(site.after(1), ["filling", "ready"]);
     site.downtimes = Downtimes::default();
+    site.begin_heal(13);
     assert_eq!(site.after(90), ["filling", "ready"]);
     site.heal(13);
     assert!(site.set().is_whole());
@@ -149,12 +158,12 @@ fn one_spare_replaces_a_replica_after_thirty_minutes_whoever_leads() {
 }
 
 #[test]
-fn downtime_adds_up_until_the_brick_is_in_sync_and_excludes_heals() {
+fn downtime_adds_up_until_the_brick_has_worked_for_an_hour_and_excludes_heals() {
     let mut site = Site::with_spares_on(&[3]);
     site.lose(2);
     site.after(20);
     site.heal(2);
-    site.after(1);
+    site.after(61);
     site.lose(2);
     site.after(20);
     site.begin_heal(2);
@@ -232,7 +241,7 @@ fn a_failed_spare_is_abandoned_once_another_fits() {
     site.lose(2);
     site.outages.insert(brick(13), Cause::DiskFailed);
     assert_eq!(site.after(90), ["filling"]);
-    site.must_report(Cause::NoSpare, "has failed; no spare is free");
+    site.must_report(Cause::NoSpare, "has failed (gone); no spare is free");
     site.add(4, 100);
     assert_eq!(site.after(2), ["abandoned", "filling"]);
 }
@@ -278,4 +287,93 @@ fn a_disk_that_keeps_failing_is_replaced_although_its_brick_gets_in_sync_each_ti
         }
         assert_eq!(site.after(0), [expected]);
     }
+}
+
+#[test]
+fn the_outages_of_a_node_add_up_although_the_leader_changes_in_each() {
+    let mut site = Site::with_spares_on(&[3]);
+    for expected in ["ready", "ready", "ready", "filling"] {
+        site.lose(2);
+        site.after(5);
+        site.downtimes = Downtimes::default();
+        assert_eq!(site.after(5), [expected]);
+        site.heal(2);
+        site.after(1);
+    }
+}
+
+#[test]
+fn the_list_says_which_sets_a_spare_is_too_small_for() {
+    let mut site = Site::with_spares_on(&[1]);
+    site.add(3, 39);
+    site.add(4, 60);
+    site.disks.entry(brick(11)).and_modify(|disk| disk.as_mut().unwrap().shared_with.push(brick(1)));
+    assert_eq!(site.after(1), ["unusable", "ready", "ready"]);
+    let details = Vec::from_iter(SpareReport::of(&site.state, 0).spares.into_iter().filter_map(|row| row.detail));
+    let expected = [
+        "this spare is unusable: it cannot replace n1:/v on the same disk",
+        "it is too small for the data of set 0 of 'v'",
+        "it would shrink set 0 of 'v'",
+    ];
+    assert_eq!(details, expected);
+}
+
+#[test]
+fn a_smaller_spare_cannot_displace_a_brick_that_is_in_sync_again() {
+    let mut site = Site::with_spares_on(&[]);
+    site.add(3, 60);
+    site.lose(2);
+    assert_eq!(site.after(31), ["filling"]);
+    site.begin_heal(13);
+    site.heal(2);
+    let set = SetAt { volume: VOLUME, set: SetId(0), epoch: site.set().epoch };
+    let change = SetChange::JoinInSync { brick: brick(13), incarnation: 1 };
+    assert!(apply(&site.state, &Command::ChangeSet(ChangeSet { set, change, now_ms: 0 })).is_err());
+    assert_eq!(site.after(1), ["abandoned"]);
+    assert!(site.set().is_whole() && site.set().incoming.is_none());
+}
+
+#[test]
+fn before_version_10_the_leader_stores_nothing_that_older_nodes_would_drop() {
+    let mut site = Site::with_spares_on(&[]);
+    site.state.cluster_version = 9;
+    site.add(3, 60);
+    site.lose(2);
+    assert_eq!(site.after(31), ["filling"]);
+    let stored = serde_json::to_string(&site.state.volumes["v"].map.options).unwrap();
+    assert!(["room_bytes", "remarks", "smaller", "downtimes"].iter().all(|key| !stored.contains(key)), "{stored}");
+    site.heal(2);
+    assert_eq!(site.after(1), ["abandoned"]);
+    assert!(Former::all(&site.state.volumes["v"].map).is_empty());
+}
+
+#[test]
+fn a_set_can_be_reset_from_a_former_brick_once_no_member_works() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.lose(2);
+    site.after(31);
+    site.heal(13);
+    let change = SetChange::ResetSet { from: brick(2), accept_loss: true, last_acked_ms: None };
+    let set = SetAt { volume: VOLUME, set: SetId(0), epoch: site.set().epoch };
+    assert!(apply(&site.state, &Command::ChangeSet(ChangeSet { set, change, now_ms: 0 })).is_err());
+    site.lose(13);
+    site.lose(1);
+    site.change(change);
+    assert_eq!((site.set().primary, site.set().fresh.clone()), (brick(2), [brick(1)].into()));
+    assert!(Former::all(&site.state.volumes["v"].map).is_empty());
+}
+
+#[test]
+fn a_former_brick_is_forgotten_when_an_operator_takes_its_node_or_its_path() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.lose(2);
+    site.after(31);
+    site.heal(13);
+    let formers_after = |command: Command| Former::all(&apply(&site.state, &command).unwrap().volumes["v"].map);
+    let renamed = formers_after(Command::RenameNode { node: node(2), name: "other".into() });
+    assert_eq!(renamed[0].member.node_name, "other");
+    let spare =
+        Spare { id: brick(20), node: node(2), path: "/v".into(), mount_point: "/".into(), force: false, usage: None };
+    assert_eq!(formers_after(Command::Spare(SpareAction::Add(spare))), []);
+    assert_eq!(formers_after(Command::RemoveNode { node: node(2), now_ms: 0 }), []);
 }

@@ -223,6 +223,8 @@ pub enum BrickOrder {
         /// Where its file system has to be mounted, unless the spare is new.
         mount_point: Option<String>,
     },
+    /// Test the disk of a former brick. Answers a `SpareDisk`. Since cluster version 10.
+    ProbeFormer(brickfs_common::cluster::map::MemberMap),
     /// A question or order about mounts.
     Activity(ActivityOrder),
     /// The Raft leader is stopping: start an election. Answers whether the node did.
@@ -240,7 +242,7 @@ impl BrickOrder {
             BrickOrder::StoreChecksums { .. } | BrickOrder::IncompleteImages {} | BrickOrder::NameCheck(_) => None,
             BrickOrder::HeldSpace { .. } | BrickOrder::WithoutReflinks { .. } => None,
             BrickOrder::Adopt { order, .. } => (!order.check).then(|| format!("adoption of {}", order.brick)),
-            BrickOrder::AdoptJob { .. } | BrickOrder::ProbeSpare { .. } => None,
+            BrickOrder::AdoptJob { .. } | BrickOrder::ProbeSpare { .. } | BrickOrder::ProbeFormer(_) => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
             BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
@@ -345,6 +347,7 @@ impl Manager {
             BrickOrder::ProbeSpare { path, force, mount_point } => {
                 serde_json::to_vec(&spares::probe::run(self, path, force, mount_point)?)?
             }
+            BrickOrder::ProbeFormer(member) => serde_json::to_vec(&spares::probe::run_for_former(self, member)?)?,
             BrickOrder::Activity(order) => activity::answer(self, order)?,
             BrickOrder::Contacts { volume } => serde_json::to_vec(&client_paths::contacts_here(&self.bricks, volume))?,
             BrickOrder::Settle { volume, applied } => {

@@ -440,7 +440,7 @@ impl Manager {
             }
             AdminCall::InspectHosts {} => AdminResult::Hosts(inspection::inspect_hosts(self)?),
             AdminCall::PeerCanStop { node } => AdminResult::CanStop(stopping::check::run(self, node.as_deref())?),
-            AdminCall::Spare { .. } => spares::report(self)?,
+            AdminCall::Spare { order } => spares::report(self, &order)?,
             AdminCall::PeerList {} => AdminResult::Peers(reports::peer_list(&self.node)?),
             AdminCall::PeerAdvertise { towards } => {
                 self.block_on(async move { node.advertise_towards(&towards).await })??;

@@ -18,8 +18,9 @@ use crate::manager::health::{Purpose, assess};
 use crate::manager::node::now_ms;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
 use crate::manager::reset_set::with_names;
-use crate::manager::{CommandId, Manager, brick_orders};
+use crate::manager::{CommandId, Manager, brick_orders, spares};
 use anyhow::{Context as _, anyhow, bail};
+use brickfs_common::cluster::command::spare::SpareAction;
 use brickfs_common::cluster::command::{BrickAt, Command, NewBrick, Refusal, ReplaceBrick, apply};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
@@ -173,8 +174,21 @@ pub(super) fn settle_record(manager: &Manager, id: &CommandId) -> anyhow::Result
 /// The brick stays: what was to take its place is nobody's.
 pub(super) fn end_replace(manager: &Manager, id: CommandId, name: &str, old: &str) -> anyhow::Result<()> {
     let state = manager.state()?;
-    let command = Command::EndReplace(find_brick(&state, name, old)?.at());
+    let volume = find_volume(&state, name)?;
+    let command = match spares::find_former(volume, &parse_brick(old)?) {
+        Some(former) => give_up(volume, former.member.brick),
+        None => Command::EndReplace(find_brick(&state, name, old)?.at()),
+    };
     manager.command(id, command).map_err(|error| anyhow!(with_names(&state, format!("{error:#}"))))
+}
+
+/// The command that forgets a former brick, and ends its return if that has begun.
+fn give_up(volume: &VolumeState, former: BrickId) -> Command {
+    let at = |brick| BrickAt { volume: volume.map.id, brick, now_ms: now_ms() };
+    match volume.map.sets.iter().filter_map(|set| set.incoming.as_ref()).find(|it| it.member.brick == former) {
+        Some(incoming) => Command::EndReplace(at(incoming.replaces)),
+        None => Command::Spare(SpareAction::Forget(at(former))),
+    }
 }
 
 /// Another disk for a brick: it starts again empty.

@@ -2,12 +2,15 @@
 
 use crate::manager::brick_path::parse_brick;
 use crate::manager::node::now_ms;
-use crate::manager::{CommandId, Manager};
-use anyhow::{anyhow, bail};
+use crate::manager::{CommandId, Manager, spares};
+use anyhow::{Context as _, anyhow, bail};
 use brickfs_common::cluster::command::{ChangeSet, Command, Refusal, SetAt};
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
+use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::membership::transition::SetChange;
+use brickfs_common::spares::brick_name;
+use brickfs_common::spares::former::Role;
 use brickfs_common::volume_spec::shorten;
 
 /// What was asked for.
@@ -34,6 +37,9 @@ pub(super) fn run(manager: &Manager, id: CommandId, order: &ResetOrder<'_>) -> a
              another brick"
         );
     }
+    if let Some(former) = state.volumes.get(order.volume).and_then(|volume| spares::find_former(volume, &from)) {
+        spares::check_former(manager, former).with_context(|| format!("the set cannot continue from {from}"))?;
+    }
     manager.command(id, command).map_err(|error| {
         let line = format!("{error:#}");
         anyhow!(with_names(&state, line))
@@ -53,7 +59,11 @@ fn plan_reset(state: &ClusterState, order: &ResetOrder<'_>) -> anyhow::Result<Co
     }
     let brick = parse_brick(order.from)?;
     let found = set.members.iter().find(|member| member.node_name == brick.node && member.path == brick.path);
-    let Some(from) = found.map(|member| member.brick) else {
+    let former = spares::find_former(volume, &brick).filter(|it| it.set == set.id && it.role != Role::UnfilledStandby);
+    if let Some(working) = good_members(set).next().filter(|_| former.is_some()) {
+        bail!("{brick} has been replaced, and {} is in sync: the set needs no reset", brick_name(working));
+    }
+    let Some(from) = found.map(|member| member.brick).or(former.map(|former| former.member.brick)) else {
         bail!("brick {brick} is not in set {} of volume '{}', which has {}", order.set, order.volume, names(set));
     };
     let at = SetAt { volume: volume.map.id, set: set.id, epoch: set.epoch };

@@ -10,6 +10,7 @@ use brickfs_common::ids::{SetId, VolumeId};
 use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::{SetChange, apply_change};
 use brickfs_common::snapshot::healing::delays_join;
+use brickfs_common::spares::former::bars_join;
 use brickfs_set::replication::SetAsk;
 use brickfs_volume::BoxFuture;
 use std::collections::HashSet;
@@ -52,6 +53,7 @@ fn would_change(state: &ClusterState, ask: &SetAsk) -> bool {
     let set = state.volume_by_id(ask.volume).and_then(|volume| volume.map.sets.get(usize::from(ask.set.0)));
     set.is_some_and(|set| !set.is_retired() && apply_change(set, ask.epoch, &ask.change).is_ok_and(|next| next != *set))
         && !delays_join(state, (ask.volume, ask.set), &ask.change, now_ms())
+        && !bars_join(state, (ask.volume, ask.set), &ask.change)
 }
 
 impl Node {

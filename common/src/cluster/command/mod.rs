@@ -34,6 +34,7 @@ use crate::cluster::ca_rotation::{self, CaStep};
 use crate::cluster::state::{ClusterState, REVOKED_MAX};
 use crate::ids::{CertSerial, GrantKey, NodeId, VolumeId};
 use crate::membership::transition::SetChange;
+use crate::spares::{Pool, former};
 use crate::volume_spec::{
     MIN_FREE_DISK, OPTIONS_0_3, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS, VOLUME_BRICKS_MAX_V5,
 };
@@ -255,7 +256,7 @@ impl Command {
             {
                 6
             }
-            Command::Spare(_) => crate::versions::CLUSTER_VERSION_0_5,
+            Command::Spare(action) => action.needs_version(),
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == crate::volume_spec::SPARE_AFTER || key == crate::volume_spec::SNAPSHOT_DIRECTORY =>
             {
@@ -323,6 +324,9 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::RenewClient(renew) => client::renew(&mut next, renew)?,
         Command::ExtendClient(renew) => client::extend(&mut next, renew)?,
         Command::RemoveClient { name, now_ms } => client::remove(&mut next, name, *now_ms)?,
+        Command::ChangeSet(it) if former::bars_join(state, (it.set.volume, it.set.set), &it.change) => {
+            return Err(spare::SpareRefusal::Barred.into());
+        }
         Command::ChangeSet(change) => set::change(&mut next, change)?,
         Command::NodeLost(lost) => set::node_lost(&mut next, lost)?,
         Command::ReplaceBrick(replace) => replace::begin(&mut next, replace)?,
@@ -338,9 +342,10 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
     }
     snapshot::follow(state, &mut next, command)?;
     mirror::follow(state, &mut next, command)?;
-    if !matches!(command, Command::Spare(_)) {
-        spare::follow(crate::spares::Pool::of(state), &mut next);
-    }
+    // The volume that stores the pool may just have been deleted.
+    let pool = Pool::of(if matches!(command, Command::Spare(_)) { &next } else { state });
+    former::follow(state, &mut next, &pool, command);
+    spare::follow(pool, &mut next);
     next.applied += 1;
     Ok(next)
 }

@@ -6,6 +6,7 @@ use crate::cluster::state::ClusterState;
 use crate::ids::{NodeId, SetId, VolumeId};
 use crate::membership::left::note_left;
 use crate::membership::transition::{SetChange, apply_change, apply_node_loss};
+use crate::spares::former;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -86,7 +87,11 @@ pub(super) fn change(state: &mut ClusterState, change: &ChangeSet) -> Result<(),
     let old = volume.map.sets.get(index).filter(|set| !set.is_retired());
     let old = old.ok_or(Refusal::NoSuchSet { volume: id, set })?;
     let refused = |reason| Refusal::Set { volume: volume.map.name.clone(), set, reason };
-    let mut next = apply_change(old, epoch, &change.change).map_err(refused)?;
+    let seated = match change.change {
+        SetChange::ResetSet { from, .. } => former::seat(&volume.map, old, from),
+        _ => None,
+    };
+    let mut next = apply_change(seated.as_ref().unwrap_or(old), epoch, &change.change).map_err(refused)?;
     if state.cluster_version < 4 {
         // Nodes of before do not note it, and all have to come to the same state.
         next.fresh.clear();

@@ -1,19 +1,26 @@
 //! The commands that change the pool of spares. `Use` checks the leader's decision again, because the brick may have
 //! returned, or an operator may have intervened, while the command was on its way.
 
-use super::volume::check_new_brick;
+use super::volume::{self, check_new_brick};
 use super::{BrickAt, NewBrick, PathRelation, Refusal, ReplaceBrick, compare_paths, replace};
 use crate::cluster::map::SetMap;
 use crate::cluster::state::{ClusterState, VolumeState};
 use crate::ids::{BrickId, NodeId};
+use crate::membership::replace::begin_replace;
 use crate::membership::set::Standing;
+use crate::snapshot::healing::is_working;
+use crate::spares::former::{Former, Role};
 use crate::spares::{Findings, Pool, SPARES_MAX, Spare, Stage, Usage, brick_name, limit_reason};
+use crate::versions::{CLUSTER_VERSION_0_5, CLUSTER_VERSION_0_6};
 use crate::volume_spec::spare_after_ms;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// A change of the pool.
+/// What `spare list` says about a standby spare.
+const STANDBY: &str = "it is smaller than that brick, which works again; it is used if a replica of that set fails";
+
+/// A change of the pool, or of the former bricks.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs)] // the operands are described in `Pool` and `Spare`
@@ -26,10 +33,45 @@ pub enum SpareAction {
     Maintenance { node: NodeId, ends_ms: Option<u64> },
     /// Begins a replacement with a free spare.
     Use(ReplaceBrick),
-    /// Ends the replacement of `old` by the brick `new`.
+    /// Ends the replacement of `old` by the brick `new`. Before cluster version 10, that has to be on a spare.
     Abandon { old: BrickAt, new: BrickId, reason: String },
     /// Stores what the leader has found out.
-    Note(Findings),
+    Note(Box<Findings>),
+    /// `Use` with the spare's size, also for an old brick that is catching up.
+    Fill { replacement: ReplaceBrick, room_bytes: u64, is_smaller: bool },
+    /// Like `Abandon`, but `new` is remembered as a former brick.
+    Pause { old: BrickAt, new: BrickId, reason: String },
+    /// Begins the replacement of `old` by a former brick of its set.
+    Readmit { old: BrickAt, former: BrickId, purpose: Purpose },
+    /// Forgets a former brick.
+    Forget(BrickAt),
+}
+
+/// Why a former brick becomes the incoming one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Purpose {
+    /// It takes its own place back as a predecessor, for its data or its room.
+    Return,
+    /// It is a successor, and takes its place again.
+    Resume {
+        /// See `Former`.
+        known_damage: Option<u64>,
+    },
+    /// It replaces a member that does not work.
+    Replace,
+}
+
+impl SpareAction {
+    /// See `Command::needs_version`.
+    pub(super) fn needs_version(&self) -> u32 {
+        use SpareAction::{Fill, Forget, Pause, Readmit};
+        if matches!(self, Fill { .. } | Pause { .. } | Readmit { .. } | Forget(_)) {
+            CLUSTER_VERSION_0_6
+        } else {
+            CLUSTER_VERSION_0_5
+        }
+    }
 }
 
 /// Why such a change is refused.
@@ -54,10 +96,12 @@ pub enum SpareRefusal {
     NoQuorum,
     #[error("it has the last image of snapshot '{0}'")]
     LastImage(String),
+    #[error("the incoming brick may not displace a working brick now")]
+    Barred,
 }
 
 /// Whether a brick is out of sync and not being healed, or has never been in sync.
-pub(crate) fn is_left_behind(set: &SetMap, brick: BrickId) -> bool {
+fn is_left_behind(set: &SetMap, brick: BrickId) -> bool {
     set.standing(brick) == Some(Standing::Out) || set.fresh.contains(&brick)
 }
 
@@ -85,16 +129,78 @@ pub(super) fn apply(state: &mut ClusterState, action: &SpareAction) -> Result<()
             pool.maintenance.remove(node);
             pool.maintenance.extend(ends_ms.map(|ends_ms| (*node, ends_ms)));
         }
-        SpareAction::Use(replacement) => take(state, &mut pool, replacement)?,
-        SpareAction::Abandon { old, new, reason } => {
-            let mut usages = pool.spares.iter_mut().filter_map(|spare| spare.usage.as_mut());
-            let usage = usages.find(|usage| usage.brick == *new && usage.stage == Stage::Filling);
-            usage.ok_or(SpareRefusal::Outdated)?.stage = Stage::Abandoned(limit_reason(reason));
+        SpareAction::Use(replacement) => take(state, &mut pool, replacement, None)?,
+        SpareAction::Fill { replacement, room_bytes, is_smaller } => {
+            take(state, &mut pool, replacement, Some(*room_bytes))?;
+            pool.findings.smaller.extend(is_smaller.then_some(replacement.new.brick));
+        }
+        SpareAction::Abandon { old, new, reason } | SpareAction::Pause { old, new, reason } => {
+            match usage_mut(&mut pool, *new).filter(|usage| usage.stage == Stage::Filling) {
+                Some(usage) => usage.stage = Stage::Abandoned(limit_reason(reason)),
+                None if state.cluster_version >= CLUSTER_VERSION_0_6 && is_incoming(state, old, *new) => {}
+                None => return Err(SpareRefusal::Outdated.into()),
+            }
             replace::end(state, old)?;
         }
-        SpareAction::Note(findings) => pool.findings = findings.clone().limited(),
+        SpareAction::Note(findings) => pool.findings = Findings::clone(findings).limited(),
+        SpareAction::Readmit { old, former, purpose } => readmit(state, &mut pool, old, *former, *purpose)?,
+        SpareAction::Forget(at) => {
+            let map = &mut volume::by_id_mut(state, at.volume)?.map;
+            let is_outside = map.sets.iter().all(|set| set.member(at.brick).is_none());
+            let former = Former::find(map, at.brick).filter(|_| is_outside).ok_or(SpareRefusal::Outdated)?;
+            let is_retired = |usage: &Usage| former.role == Role::Predecessor && usage.stage == Stage::Used;
+            if let Some(usage) = usage_mut(&mut pool, at.brick).filter(|usage| !is_retired(usage)) {
+                usage.stage = Stage::Abandoned("its set has continued without it".to_owned());
+            }
+            Former::store(map, at.brick, None);
+        }
     }
-    follow(pool, state);
+    pool.store(state);
+    Ok(())
+}
+
+fn usage_mut(pool: &mut Pool, brick: BrickId) -> Option<&mut Usage> {
+    pool.spares.iter_mut().filter_map(|spare| spare.usage.as_mut()).find(|usage| usage.brick == brick)
+}
+
+fn is_incoming(state: &ClusterState, old: &BrickAt, new: BrickId) -> bool {
+    let mut sets = state.volume_by_id(old.volume).into_iter().flat_map(|volume| &volume.map.sets);
+    sets.any(|set| set.incoming.as_ref().is_some_and(|it| it.replaces == old.brick && it.member.brick == new))
+}
+
+fn readmit(
+    state: &mut ClusterState,
+    pool: &mut Pool,
+    old: &BrickAt,
+    brick: BrickId,
+    purpose: Purpose,
+) -> Result<(), Refusal> {
+    let volume = volume::by_id_mut(state, old.volume)?;
+    let mut former = Former::find(&volume.map, brick).filter(|_| volume.started).ok_or(SpareRefusal::Outdated)?;
+    let set = volume.map.sets.get_mut(usize::from(former.set.0)).ok_or(SpareRefusal::Outdated)?;
+    let replaces = brick_name(set.member(old.brick).ok_or(SpareRefusal::Outdated)?);
+    match (purpose, former.place == old.brick) {
+        (Purpose::Return, true) if former.role != Role::UnfilledStandby => former.role = Role::Predecessor,
+        (Purpose::Resume { known_damage }, true) if former.role == Role::Successor => {
+            former.known_damage = known_damage
+        }
+        (Purpose::Replace, _) if !is_working(set, old.brick) => {}
+        _ => return Err(SpareRefusal::Outdated.into()),
+    }
+    let begun = begin_replace(set, old.brick, former.member.clone(), old.now_ms);
+    *set = begun.map_err(|reason| Refusal::Set { volume: volume.map.name.clone(), set: former.set, reason })?;
+    if former.role != Role::UnfilledStandby {
+        // It has data of its own, like a member that was absent.
+        set.fresh.remove(&brick);
+    }
+    if former.role == Role::Predecessor {
+        former.returns = former.returns.saturating_add(1);
+    } else if let Some(usage) = usage_mut(pool, brick) {
+        (usage.stage, usage.replaces) = (Stage::Filling, replaces);
+    }
+    pool.findings.smaller.extend(former.is_standby().then_some(brick));
+    pool.findings.obstacles.remove(&old.brick);
+    Former::store(&mut volume.map, brick, Some(Former { failure: None, ..former }));
     Ok(())
 }
 
@@ -115,21 +221,34 @@ fn add(state: &ClusterState, pool: &mut Pool, new: &Spare) -> Result<(), Refusal
     Ok(())
 }
 
-fn take(state: &mut ClusterState, pool: &mut Pool, replacement: &ReplaceBrick) -> Result<(), Refusal> {
+/// `room_bytes` is `None` for `SpareAction::Use`.
+fn take(
+    state: &mut ClusterState,
+    pool: &mut Pool,
+    replacement: &ReplaceBrick,
+    room_bytes: Option<u64>,
+) -> Result<(), Refusal> {
     let ReplaceBrick { old: at, new } = replacement;
     let volume = state.volume_by_id(at.volume).ok_or(SpareRefusal::Outdated)?;
     let place = volume.map.live_sets().find_map(|set| Some((set, set.member(at.brick)?)));
     let (set, old) = place.ok_or(SpareRefusal::Outdated)?;
     check_dispensable(volume, set, old.brick)?;
-    if !is_left_behind(set, old.brick) || pool.findings.protected.contains(&old.brick) {
+    let is_behind =
+        if room_bytes.is_some() { !set.in_sync.contains(&old.brick) } else { is_left_behind(set, old.brick) };
+    if !is_behind || pool.findings.protected.contains(&old.brick) {
         return Err(SpareRefusal::MayBeNewest.into());
     }
     let is_paused = [old.node, new.node].into_iter().any(|node| pool.is_in_maintenance(node, at.now_ms));
     if is_paused || spare_after_ms(&volume.map.options).is_none() {
         return Err(SpareRefusal::Outdated.into());
     }
-    let usage =
-        Usage { brick: new.brick, volume: volume.map.name.clone(), replaces: brick_name(old), stage: Stage::Filling };
+    let usage = Usage {
+        brick: new.brick,
+        volume: volume.map.name.clone(),
+        replaces: brick_name(old),
+        stage: Stage::Filling,
+        room_bytes,
+    };
     let spare = pool.spares.iter_mut().find(|it| it.usage.is_none() && it.node == new.node && it.path == new.path);
     spare.ok_or(SpareRefusal::Outdated)?.usage = Some(usage);
     pool.findings.obstacles.remove(&at.brick);
@@ -164,6 +283,12 @@ fn follow_bricks(pool: &mut Pool, state: &ClusterState) {
             Some(true) => usage.stage = Stage::Used,
             Some(false) => {}
             None => usage.stage = Stage::Abandoned("it was taken out of its set".to_owned()),
+        }
+    }
+    let formers = state.volumes.values().flat_map(|volume| Former::all(&volume.map));
+    for former in formers.filter(|it| it.is_standby() && !is_in_sync.contains_key(&it.member.brick)) {
+        if let Some(usage) = usage_mut(pool, former.member.brick) {
+            usage.stage = Stage::Abandoned(STANDBY.to_owned());
         }
     }
     pool.findings.protected.retain(|brick| is_in_sync.contains_key(brick));

@@ -1,24 +1,28 @@
-//! Replaces overdue bricks with spares while this node is the Raft leader. Without spares, it sleeps.
+//! Replaces overdue bricks with spares, and brings former bricks back, while this node is the Raft leader. If there are
+//! neither spares nor former bricks, it sleeps.
 //!
 //! ```text
-//! test the free spares ─▶ observe the bricks ─▶ plan (`spares::plan`) ─▶ take the steps ─▶ store new findings
+//! test the free spares ─▶ observe the bricks ─▶ test former bricks ─▶ plan ─▶ take the steps ─▶ store new findings
 //! ```
 //!
-//! Only the downtimes are kept between rounds, so another leader continues from the cluster state.
+//! Only times are kept between rounds, so another leader continues from the cluster state.
 
 use crate::manager::health::{Assessment, Purpose, assess};
 use crate::manager::{BrickOrder, CommandId, Manager, replace};
 use crate::security::audit::Entry;
 use anyhow::{Context as _, anyhow};
 use brickfs_common::cluster::command::spare::SpareAction;
-use brickfs_common::cluster::command::{BrickAt, Command, NewBrick, ReplaceBrick};
+use brickfs_common::cluster::command::{BrickAt, Command};
 use brickfs_common::cluster::state::ClusterState;
 use brickfs_common::health::ObservedVolume;
-use brickfs_common::ids::{BrickId, VolumeId};
+use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::spares::downtime::Downtimes;
-use brickfs_common::spares::plan::{Situation, SpareDisk, SpareDisks, Step};
+use brickfs_common::spares::fit::{Candidate, SpareDisk, SpareDisks};
+use brickfs_common::spares::former::Former;
+use brickfs_common::spares::plan::{Situation, Step};
 use brickfs_common::spares::report::faults;
-use brickfs_common::spares::{Findings, Pool, Spare, brick_name};
+use brickfs_common::spares::returns::{self, Presence};
+use brickfs_common::spares::{Findings, Pool, brick_name};
 use brickfs_common::volume_spec::spare_after_ms;
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError, Weak};
@@ -59,10 +63,12 @@ pub async fn use_spares(manager: Weak<Manager>) {
     }
 }
 
-/// The pause between two rounds, or `None` if there are no spares.
+/// The pause between two rounds, or `None` if there is nothing to watch.
 fn pause_of(state: &ClusterState) -> Option<Duration> {
     let limits = state.volumes.values().filter_map(|volume| spare_after_ms(&volume.map.options));
-    (!Pool::of(state).spares.is_empty()).then(|| Duration::from_millis(limits.fold(PAUSE_MAX_MS, u64::min)))
+    let has_formers = state.volumes.values().any(|volume| volume.started && !Former::all(&volume.map).is_empty());
+    (has_formers || !Pool::of(state).spares.is_empty())
+        .then(|| Duration::from_millis(limits.fold(PAUSE_MAX_MS, u64::min)))
 }
 
 fn leads(manager: &Manager) -> bool {
@@ -72,12 +78,13 @@ fn leads(manager: &Manager) -> bool {
 #[derive(Default)]
 struct Rounds {
     downtimes: Downtimes,
+    presence: Presence,
     observed_at: Option<Instant>,
 }
 
 impl Rounds {
     fn run(&mut self, manager: &Manager) -> anyhow::Result<()> {
-        let disks = &probe_all(manager)?;
+        let mut disks = test_disks(manager, spare_tests(&Pool::of(&*manager.state()?)))?;
         let Assessment { state, observed, .. } = assess(manager, Purpose::Cluster)?;
         let elapsed = self.observed_at.replace(Instant::now()).map_or(Duration::ZERO, |at| at.elapsed().min(GAP_MAX));
         // To a leader in a minority partition, everything else looks dead.
@@ -92,14 +99,19 @@ impl Rounds {
             // It was added during this round.
             return Ok(());
         }
-        let (downtimes, need_reflinks) = (&self.downtimes, &self.need_reflinks(manager, state.applied, volumes)?);
-        let (steps, mut findings) = Situation { state, pool, volumes, downtimes, disks, need_reflinks, now_ms }.plan();
+        disks.extend(test_disks(manager, former_tests(pool, volumes))?);
+        self.presence.advance(&disks, elapsed.as_millis() as u64);
+        let need_reflinks = &self.need_reflinks(manager, state.applied, volumes)?;
+        let (downtimes, presence, disks) = (&self.downtimes, &self.presence, &disks);
+        let situation = Situation { state, pool, volumes, downtimes, disks, presence, need_reflinks, now_ms };
+        let (steps, mut findings) = situation.plan();
         for (old, step) in steps.into_iter().take_while(|_| leads(manager)) {
             if let Err(error) = take_step(manager, state, old, step) {
+                tracing::info!(brick = %old.brick, "a step of a replacement is postponed: {error:#}");
                 findings.obstacles.insert(old.brick, format!("{error:#}"));
             }
         }
-        store_findings(manager, findings.limited())
+        store_findings(manager, findings.with_news(pool, &Pool::of(&*manager.state()?)).limited())
     }
 
     /// The volumes with an overdue brick that use snapshots, and have no brick without reflinks yet.
@@ -129,53 +141,58 @@ impl Rounds {
     }
 }
 
-fn probe_all(manager: &Manager) -> anyhow::Result<SpareDisks> {
-    let (pool, own) = (Pool::of(&*manager.state()?), &manager.node);
-    let (asked, away): (Vec<&Spare>, Vec<&Spare>) =
-        pool.free().partition(|spare| spare.node == own.id || own.peers.is_reachable(spare.node));
-    let orders = asked.iter().map(|spare| {
+/// The test of a disk, with the ID under which its result is kept.
+type Test = (BrickId, NodeId, BrickOrder);
+
+fn spare_tests(pool: &Pool) -> Vec<Test> {
+    let tests = pool.free().map(|spare| {
         let (path, mount_point) = (spare.path.clone(), Some(spare.mount_point.clone()));
-        (spare.node, BrickOrder::ProbeSpare { path, force: spare.force, mount_point })
+        (spare.id, spare.node, BrickOrder::ProbeSpare { path, force: spare.force, mount_point })
     });
-    let mut disks = SpareDisks::new();
-    for (spare, answer) in asked.iter().zip(manager.give::<SpareDisk>(orders.collect())?) {
-        disks.insert(spare.id, answer.map_err(|error| format!("{error:#}")));
-    }
-    disks.extend(away.iter().map(|spare| (spare.id, Err("its node cannot be reached".to_owned()))));
-    Ok(disks)
+    tests.collect()
+}
+
+fn former_tests(pool: &Pool, volumes: &[ObservedVolume]) -> Vec<Test> {
+    let formers = volumes.iter().flat_map(|volume| returns::to_test(pool, volume));
+    formers.map(|member| (member.brick, member.node, BrickOrder::ProbeFormer(member))).collect()
+}
+
+fn test_disks(manager: &Manager, tests: Vec<Test>) -> anyhow::Result<SpareDisks> {
+    let own = &manager.node;
+    let (asked, away): (Vec<Test>, Vec<Test>) =
+        tests.into_iter().partition(|(_, node, _)| *node == own.id || own.peers.is_reachable(*node));
+    let (ids, orders): (Vec<BrickId>, Vec<_>) = asked.into_iter().map(|(id, node, order)| (id, (node, order))).unzip();
+    let answers =
+        manager.give::<SpareDisk>(orders)?.into_iter().map(|answer| answer.map_err(|error| format!("{error:#}")));
+    let silent = away.into_iter().map(|(id, ..)| (id, Err("its node cannot be reached".to_owned())));
+    Ok(ids.into_iter().zip(answers).chain(silent).collect())
 }
 
 fn take_step(manager: &Manager, state: &ClusterState, old: BrickAt, step: Step) -> anyhow::Result<()> {
-    let map = &state.volume_by_id(old.volume).context("the volume is gone")?.map;
-    let place = map.live_sets().find_map(|set| Some((set, set.member(old.brick)?)));
-    let (set, member) = place.context("the brick is gone")?;
-    let operands = format!("{} {}", map.name, brick_name(member));
     let what = match step {
-        Step::Evict(change) => {
-            manager.command(rand::random(), Command::ChangeSet(change))?;
-            format!("spare: take out of sync {operands}")
+        // This follows every replacement, and changes no set.
+        Step::Run(command @ Command::Spare(SpareAction::Forget(_)), what) => {
+            return manager.command(rand::random(), command).inspect(|()| tracing::info!("spare: {what}"));
         }
-        Step::Use(spares) => format!("spare: replace-brick {operands} {}", use_first(manager, old, &spares)?),
-        Step::Abandon(reason) => {
-            let new = set.incoming.as_ref().context("the replacement has ended")?.member.brick;
-            manager.command(rand::random(), Command::Spare(SpareAction::Abandon { old, new, reason }))?;
-            format!("spare: replace-brick {operands} --stop")
+        Step::Run(command, what) => manager.command(rand::random(), command).map(|()| what)?,
+        Step::Use(spares) => {
+            let (volume, member) = state.bricks().find(|(_, it)| it.brick == old.brick).context("the brick is gone")?;
+            format!("replace-brick {volume} {} {}", brick_name(member), use_first(manager, old, &spares)?)
         }
     };
-    record(manager, what, "ok".to_owned());
+    record(manager, format!("spare: {what}"), "ok".to_owned());
     Ok(())
 }
 
 /// Begins a replacement, and returns the name of its spare. The replicas are not compared first, because no in-sync
 /// brick is given up.
-fn use_first(manager: &Manager, old: BrickAt, spares: &[Spare]) -> anyhow::Result<String> {
+fn use_first(manager: &Manager, old: BrickAt, candidates: &[Candidate]) -> anyhow::Result<String> {
     let _creating = manager.creating.lock().unwrap_or_else(PoisonError::into_inner);
     let (pool, mut failure) = (Pool::of(&*manager.state()?), anyhow!("other sets have taken the spares that fit"));
-    for spare in spares.iter().filter(|spare| pool.free().any(|free| free.id == spare.id)) {
+    for candidate in candidates.iter().filter(|it| pool.free().any(|free| free.id == it.spare.id)) {
         let (id, state): (CommandId, Arc<ClusterState>) = (rand::random(), manager.state()?);
-        let new = NewBrick { brick: BrickId(id), node: spare.node, path: spare.path.clone(), weight: 1 };
-        let replacement = ReplaceBrick { old, new };
-        let command = Command::Spare(SpareAction::Use(replacement.clone()));
+        let (spare, (replacement, command)) =
+            (&candidate.spare, candidate.command(state.cluster_version, old, BrickId(id)));
         let begun = replace::try_out(&state, &command)
             .and_then(|_| replace::make_and_commit(manager, &state, (id, command), replacement, spare.force));
         match begun {
@@ -189,10 +206,11 @@ fn use_first(manager: &Manager, old: BrickAt, spares: &[Spare]) -> anyhow::Resul
 /// Stores and logs only changes, so that a lasting fault fills neither Raft's log nor the audit log.
 fn store_findings(manager: &Manager, findings: Findings) -> anyhow::Result<()> {
     let state = manager.state()?;
-    if Pool::of(&state).findings == findings || !leads(manager) {
+    let pool = Pool::of(&state);
+    if pool.spares.is_empty() || pool.findings == findings || !leads(manager) {
         return Ok(());
     }
-    manager.command(rand::random(), Command::Spare(SpareAction::Note(findings)))?;
+    manager.command(rand::random(), Command::Spare(SpareAction::Note(findings.into())))?;
     let known = faults(&state);
     for (_, fault) in faults(&*manager.state()?).into_iter().filter(|fault| !known.contains(fault)) {
         record(manager, format!("spare: {}", fault.cause.name()), fault.message);

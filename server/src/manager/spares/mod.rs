@@ -3,17 +3,20 @@
 pub(super) mod leader;
 pub(super) mod probe;
 
-use crate::manager::brick_path::parse_brick;
+use crate::manager::brick_path::{BrickPath, parse_brick};
 use crate::manager::create::node_names;
+use crate::manager::health::{Purpose, assess};
 use crate::manager::node::now_ms;
 use crate::manager::{BrickOrder, CommandId, Manager};
 use anyhow::Context as _;
 use brickfs_common::cluster::admin::AdminResult;
 use brickfs_common::cluster::command::spare::SpareAction;
 use brickfs_common::cluster::command::{Command, Refusal};
-use brickfs_common::ids::BrickId;
+use brickfs_common::cluster::state::VolumeState;
+use brickfs_common::ids::{BrickId, NodeId};
 use brickfs_common::spares::Spare;
-use brickfs_common::spares::plan::SpareDisk;
+use brickfs_common::spares::fit::{SpareDisk, remark};
+use brickfs_common::spares::former::Former;
 use brickfs_common::spares::report::{SpareOrder, SpareReport};
 use brickfs_common::versions::CLUSTER_VERSION_0_5;
 use brickfs_common::volume_spec::shorten;
@@ -45,8 +48,7 @@ pub(super) fn change(manager: &Manager, id: CommandId, order: &SpareOrder) -> an
             let brick = parse_brick(brick)?;
             let (node, path, force) = (find_node(&brick.node)?, brick.path.clone(), *force);
             manager.check_reachable(&[(node, brick)])?;
-            let probe = BrickOrder::ProbeSpare { path: path.clone(), force, mount_point: None };
-            let disk = manager.give::<SpareDisk>(vec![(node, probe)])?.pop().context("a node has not answered")??;
+            let disk = test(manager, node, BrickOrder::ProbeSpare { path: path.clone(), force, mount_point: None })?;
             SpareAction::Add(Spare { id: BrickId(id), node, path, mount_point: disk.mount_point, force, usage: None })
         }
         SpareOrder::Remove { brick } => {
@@ -62,6 +64,34 @@ pub(super) fn change(manager: &Manager, id: CommandId, order: &SpareOrder) -> an
     manager.command(id, Command::Spare(action))
 }
 
-pub(super) fn report(manager: &Manager) -> anyhow::Result<AdminResult> {
-    Ok(AdminResult::Spares(SpareReport::of(&*manager.state()?, now_ms())))
+fn test(manager: &Manager, node: NodeId, order: BrickOrder) -> anyhow::Result<SpareDisk> {
+    manager.give::<SpareDisk>(vec![(node, order)])?.pop().context("a node has not answered")?
+}
+
+pub(super) fn report(manager: &Manager, order: &SpareOrder) -> anyhow::Result<AdminResult> {
+    let state = manager.state()?;
+    let mut report = SpareReport::of(&state, now_ms());
+    // The leader has not judged a new spare yet.
+    if let SpareOrder::Add { brick, force } = order {
+        let brick = parse_brick(brick)?;
+        let node = state.node_by_name(&brick.node).context("the spare's node has been removed")?;
+        let disk =
+            test(manager, node, BrickOrder::ProbeSpare { path: brick.path.clone(), force: *force, mount_point: None });
+        let volumes = assess(manager, Purpose::Cluster)?.observed.volumes;
+        report.judge(
+            &brick.to_string(),
+            disk.map_err(|error| format!("{error:#}")).and_then(|disk| remark(&volumes, &disk)),
+        );
+    }
+    Ok(AdminResult::Spares(report))
+}
+
+/// The former brick of a volume that an operator has named.
+pub(super) fn find_former(volume: &VolumeState, brick: &BrickPath) -> Option<Former> {
+    Former::all(&volume.map).into_iter().find(|it| it.member.node_name == brick.node && it.member.path == brick.path)
+}
+
+/// Fails unless the disk of a former brick is there and works.
+pub(super) fn check_former(manager: &Manager, Former { member, .. }: Former) -> anyhow::Result<()> {
+    test(manager, member.node, BrickOrder::ProbeFormer(member)).map(drop)
 }
