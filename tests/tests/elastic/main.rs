@@ -13,6 +13,7 @@ mod differing_replicas;
 mod difficult_files;
 mod failed_heals;
 mod file_handles;
+mod former_bricks;
 mod image_heals;
 mod inodes;
 mod interrupted_work;

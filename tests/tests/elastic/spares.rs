@@ -11,18 +11,23 @@ use brickfs_tests::nodes::{Nodes, VOLUME, brick_on, name_of};
 use brickfs_tests::run::shell;
 use brickfs_tests::sqlite::Sqlite;
 use brickfs_tests::tree::Tree;
+use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// A file system of its own, so that other tests do not decide whether a spare fits.
-fn disk(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+pub fn disk(dir: &Path, name: &str) -> anyhow::Result<PathBuf> {
+    disk_of_size(dir, name, 400)
+}
+
+pub fn disk_of_size(dir: &Path, name: &str, mib: u64) -> anyhow::Result<PathBuf> {
     let point = dir.join(name);
-    shell(r#"mkdir "$1" && mount -t tmpfs -o size=400m tmpfs "$1""#, &[&point])?.ok()?;
+    shell(r#"mkdir "$1" && mount -t tmpfs -o "size=$2m" tmpfs "$1""#, &[&point, &mib.to_string()])?.ok()?;
     Ok(point)
 }
 
 /// One set on the first nodes, with some files.
-fn start(case: &Case, replica: usize, files: usize) -> anyhow::Result<Pool> {
+pub fn start(case: &Case, replica: usize, files: usize) -> anyhow::Result<Pool> {
     let dir = case.in_memory()?;
     disk(&dir, "disk-0")?;
     let pool = Pool::start_in(dir, 4, 1, (1, replica))?;
@@ -33,13 +38,13 @@ fn start(case: &Case, replica: usize, files: usize) -> anyhow::Result<Pool> {
     Ok(pool)
 }
 
-fn add_spare(nodes: &Nodes, node: usize, disk: &Path) -> anyhow::Result<String> {
+pub fn add_spare(nodes: &Nodes, node: usize, disk: &Path) -> anyhow::Result<String> {
     let spare = brick_on(node, &disk.join("spare"));
     nodes.brickctl(node, &["spare", "add", &spare, "--force"])?.ok()?;
     Ok(spare)
 }
 
-fn wait_for_words(nodes: &Nodes, node: usize, command: &[&str], words: &str) -> anyhow::Result<()> {
+pub fn wait_for_words(nodes: &Nodes, node: usize, command: &[&str], words: &str) -> anyhow::Result<()> {
     eventually_ok(words, PATIENCE, || {
         let text = nodes.brickctl(node, command)?.ok()?;
         ensure!(text.contains(words), "{text}");
@@ -47,7 +52,7 @@ fn wait_for_words(nodes: &Nodes, node: usize, command: &[&str], words: &str) -> 
     })
 }
 
-fn wait_until_replaced(nodes: &Nodes, node: usize, spare: &str) -> anyhow::Result<()> {
+pub fn wait_until_replaced(nodes: &Nodes, node: usize, spare: &str) -> anyhow::Result<()> {
     wait_for_words(nodes, node, &["volume", "status", VOLUME], &format!("{spare}: this spare has replaced"))
 }
 
@@ -170,5 +175,78 @@ fn only_the_majority_of_a_partition_uses_a_spare() {
         wait_until_replaced(&nodes, partner, &spare)?;
         net.take_back(leader)?;
         wait_for_words(&nodes, leader, &["volume", "status", VOLUME, "--check"], &format!("has replaced {old}"))
+    });
+}
+
+#[test]
+fn a_spare_that_cannot_store_the_data_gives_way_to_the_next() {
+    case(LOOP_MOUNT, |case| {
+        let dir = case.in_memory()?;
+        // An ext4 has room for 4 KiB of extended attributes on each file.
+        let (ext4, xfs) = (LoopFs::make(&dir, "ext4", Kind::Ext4, 420)?, LoopFs::make(&dir, "xfs", Kind::Xfs, 1_000)?);
+        let _bricks = LoopFs::make(&dir, "disk-0", Kind::Xfs, 400)?;
+        let mut pool = Pool::start_in(dir, 3, 1, (1, 2))?;
+        let mount = pool.mount("mount")?;
+        fs::write(mount.path().join("file"), "data")?;
+        rustix::fs::setxattr(mount.path().join("file"), "user.note", &[b'x'; 6_000], rustix::fs::XattrFlags::empty())?;
+        mount.unmount()?;
+        let (first, second) = (add_spare(&pool.nodes, 3, ext4.path())?, add_spare(&pool.nodes, 3, xfs.path())?);
+        pool.volume("set", &["spare-after", "1s"])?.ok()?;
+        pool.nodes.stop(2)?;
+        wait_until_replaced(&pool.nodes, 1, &second)?;
+        let row = &pool.nodes.json(1, &["spare", "list"])?["spares"][0];
+        ensure!(row["brick"] == first && row["state"] == "abandoned", "{row}");
+        ensure!(row["detail"].as_str().is_some_and(|it| it.contains("cannot store a change")), "{row}");
+        pool.wait_healthy()
+    });
+}
+
+#[test]
+fn the_outages_of_a_node_add_up_across_its_returns_and_changes_of_leader() {
+    case(MOUNT, |case| {
+        let mut pool = start(case, 2, 10)?;
+        let spare = add_spare(&pool.nodes, 4, &disk(&pool.dir, "new")?)?;
+        // A second volume makes the leader look every second, without shortening the limit of the first.
+        let other = brick_on(1, &pool.dir.join("other"));
+        pool.nodes.brickctl(1, &["volume", "create", "other", "--force", &other])?.ok()?;
+        pool.nodes.brickctl(1, &["volume", "set", "other", "spare-after", "1s"])?.ok()?;
+        pool.volume("set", &["spare-after", "40s"])?.ok()?;
+        pool.nodes.kill(2)?;
+        let total_ms = |nodes: &Nodes| -> anyhow::Result<u64> {
+            let state = nodes.cluster_json(1)?;
+            let stored = state["volumes"][VOLUME]["map"]["options"]["internal.spares"].as_str().context("no pool")?;
+            let downtimes = serde_json::from_str::<Value>(stored)?["findings"]["downtimes"].take();
+            downtimes
+                .as_object()
+                .and_then(|it| it.values().next()?["total_ms"].as_u64())
+                .context("no downtime is stored")
+        };
+        eventually_ok("a part of the limit is used up", PATIENCE, || total_ms(&pool.nodes))?;
+        pool.nodes.start(2)?;
+        pool.wait_healthy()?;
+        let leader = pool.nodes.leader()?;
+        pool.nodes.stop(leader)?;
+        pool.nodes.start(leader)?;
+        pool.wait_healthy()?;
+        // The limit has now been used up, so the first round of the next outage suffices.
+        pool.volume("set", &["spare-after", "5s"])?.ok()?;
+        ensure!(total_ms(&pool.nodes)? >= 5_000, "the downtime is forgotten");
+        pool.nodes.kill(2)?;
+        wait_until_replaced(&pool.nodes, 1, &spare)
+    });
+}
+
+#[test]
+fn a_spare_on_the_disk_of_a_replica_is_refused_and_with_force_not_ready() {
+    case(MOUNT, |case| {
+        let pool = start(case, 2, 0)?;
+        let spare = brick_on(1, &pool.dir.join("disk-0/spare"));
+        let refusal = pool.nodes.brickctl(1, &["spare", "add", &spare])?.refused(1)?;
+        ensure!(refusal.contains(&format!("on the same disk as {}", pool.bricks(0)[0])), "{refusal}");
+        ensure!(pool.nodes.json(1, &["spare", "add", &spare, "--force"])?["spares"][0]["state"] == "unusable");
+        let tiny = brick_on(3, &disk_of_size(&pool.dir, "tiny", 1)?.join("spare"));
+        let said = pool.nodes.brickctl(1, &["spare", "add", &tiny])?.ok()?;
+        ensure!(said.contains(&format!("too small for the data of set 0 of '{VOLUME}'")), "{said}");
+        Ok(())
     });
 }

@@ -52,9 +52,11 @@ pub enum Event {
     XfsRepair,
     XfsRepairLog,
     Spare,
+    ReturnInRefill,
+    SpareAndRot,
 }
 
-const EVENTS: [(&str, Event); 21] = [
+const EVENTS: [(&str, Event); 23] = [
     ("restart", Event::Restart),
     ("power-loss", Event::PowerLoss),
     ("outage", Event::Outage),
@@ -76,6 +78,8 @@ const EVENTS: [(&str, Event); 21] = [
     ("xfs-repair", Event::XfsRepair),
     ("xfs-repair-log", Event::XfsRepairLog),
     ("spare", Event::Spare),
+    ("refill-return", Event::ReturnInRefill),
+    ("spare-rot", Event::SpareAndRot),
 ];
 
 impl Event {
@@ -105,6 +109,7 @@ impl Event {
     /// Whether it can leave damage that only a scrub finds.
     pub fn hides_rot(self) -> bool {
         matches!(self, Event::RotAndPowerLoss | Event::RotAndOutage | Event::RefillAndRot | Event::ReplaceAndRot)
+            || self == Event::SpareAndRot
     }
 
     pub fn is_repair(self) -> bool {
@@ -115,7 +120,7 @@ impl Event {
         matches!(
             self,
             Event::DeadDisk | Event::Spare | Event::RefillAndPowerLoss | Event::RefillAndOutage | Event::RefillAndRot
-        )
+        ) || matches!(self, Event::ReturnInRefill | Event::SpareAndRot)
     }
 
     pub fn may_renew_ledgers(self) -> bool {
@@ -164,6 +169,8 @@ impl Event {
             Event::XfsRepair => repairs::damaged_inode(volume, load, rng)?,
             Event::XfsRepairLog => repairs::discarded_journal(volume, load, rng)?,
             Event::Spare => spares::replace_dead_disk(volume, load, rng)?,
+            Event::ReturnInRefill => spares::return_in_refill(volume, load, rng)?,
+            Event::SpareAndRot => spares::return_with_good_copy(volume, load, rng)?,
         }
         if self.is_outage() {
             return Ok(());

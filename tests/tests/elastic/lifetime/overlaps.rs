@@ -23,7 +23,10 @@ fn show_problems(volume: &Volume) -> anyhow::Result<()> {
 }
 
 /// Slows the heals during `faults`. The volume is so small that they would otherwise end before the second fault.
-fn with_slow_heals(volume: &mut Volume, faults: impl FnOnce(&mut Volume) -> anyhow::Result<()>) -> anyhow::Result<()> {
+pub fn with_slow_heals(
+    volume: &mut Volume,
+    faults: impl FnOnce(&mut Volume) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
     volume.run("volume set", &["job-budget", "20%"])?;
     faults(volume)?;
     volume.site.nodes.leader()?;
