@@ -22,6 +22,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A returning predecessor keeps other replacements waiting, so it may be down for at most this long.
 const RETURN_MAX_MS: u64 = 600_000;
+/// How long a successor waits for a predecessor that is down.
+const OUTAGE_MAX_MS: u64 = 90_000;
 /// How long a successor waits for repairs that do not end.
 const REPAIRS_MAX_MS: u64 = 3_600_000;
 
@@ -35,6 +37,11 @@ impl Presence {
         let working = disks.iter().filter(|(_, disk)| disk.is_ok());
         self.0 = working.map(|(id, _)| (*id, self.0.get(id).map_or(0, |ms| ms + elapsed_ms))).collect();
     }
+}
+
+/// A time, or the volume's `spare-after` if that is shorter.
+fn limit_of(volume: &ObservedVolume, max_ms: u64) -> u64 {
+    spare_after_ms(&volume.state.map.options).map_or(max_ms, |ms| ms.min(max_ms))
 }
 
 fn may_have_data(former: &Former, unreadable: Option<u64>) -> bool {
@@ -162,11 +169,12 @@ impl Situation<'_> {
             }
             Role::Successor if can_return && set.held.is_empty() => {
                 let has_waited = self.presence.0.get(&former.member.brick).is_some_and(|ms| *ms >= REPAIRS_MAX_MS);
-                match is_working(set, place.brick) && volume.outage(place).is_none() {
-                    true => (is_settled(volume, set) || has_waited && all_work(volume, set))
-                        .then(|| readmit(Purpose::Resume { known_damage: unreadable })),
-                    false => Some(readmit(Purpose::Resume { known_damage: None })),
+                if is_settled(volume, set) || has_waited && all_work(volume, set) {
+                    return Some(readmit(Purpose::Resume { known_damage: unreadable }));
                 }
+                // A short outage is normal: a brick that joins on its successor's node is opened again.
+                let failure = self.downtimes.refill_failure(place, limit_of(volume, OUTAGE_MAX_MS));
+                failure.map(|_| readmit(Purpose::Resume { known_damage: None }))
             }
             Role::Successor | Role::Standby | Role::UnfilledStandby => None,
         }
@@ -177,7 +185,6 @@ impl Situation<'_> {
         if former.is_returning(set) && is_working(set, former.place) && !others_work(set, former.place) {
             return Some("another replica of its set has dropped out".to_owned());
         }
-        let limit_ms = spare_after_ms(&volume.state.map.options).map_or(RETURN_MAX_MS, |ms| ms.min(RETURN_MAX_MS));
-        self.downtimes.refill_failure(&former.member, limit_ms).map(str::to_owned)
+        self.downtimes.refill_failure(&former.member, limit_of(volume, RETURN_MAX_MS)).map(str::to_owned)
     }
 }

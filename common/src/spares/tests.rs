@@ -13,9 +13,10 @@ use crate::cluster::command::{BrickAt, ChangeSet, Command, CreateVolume, NewBric
 use crate::cluster::map::SetMap;
 use crate::cluster::state::{ClusterState, NodeState};
 use crate::health::{BrickStatus, Cause, Fault, ObservedVolume};
-use crate::ids::{BrickId, ClusterId, NodeId, SetId, VolumeId};
+use crate::ids::{BrickId, ClusterId, Gfid, NodeId, SetId, VolumeId};
 use crate::membership::set::LeaveReason;
 use crate::membership::transition::SetChange;
+use crate::scrub::damage::Mark;
 use std::collections::{BTreeMap, BTreeSet};
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
@@ -43,7 +44,10 @@ fn replacement(old: BrickId, spare: &Spare) -> ReplaceBrick {
 struct Site {
     state: ClusterState,
     downtimes: Downtimes,
+    presence: Presence,
     disks: SpareDisks,
+    /// The bricks on which one and the same block is damaged.
+    damaged: BTreeSet<BrickId>,
     outages: BTreeMap<BrickId, Cause>,
     need_reflinks: BTreeSet<VolumeId>,
     now_ms: u64,
@@ -54,8 +58,8 @@ impl Site {
     fn with_spares_on(nodes: &[u8]) -> Site {
         let mut state = ClusterState::of_one_node(ClusterId([9; 16]), node(1), "n1");
         state.nodes.extend((2..=4).map(|i| (node(i), NodeState::first(&format!("n{i}"), Vec::new()))));
-        let (downtimes, disks, outages, need_reflinks) = Default::default();
-        let mut site = Site { state, downtimes, disks, outages, need_reflinks, now_ms: 0 };
+        let (downtimes, presence, disks, damaged, outages, need_reflinks) = Default::default();
+        let mut site = Site { state, downtimes, presence, disks, damaged, outages, need_reflinks, now_ms: 0 };
         site.run(create("v", VOLUME, 1));
         site.run(Command::StartVolume { name: "v".into() });
         nodes.iter().for_each(|on| site.add(*on, 100));
@@ -104,6 +108,11 @@ impl Site {
                 self.disks.get(&member.brick).into_iter().flatten().next().map_or(100, |it| it.total_bytes);
             let mut status =
                 BrickStatus { total_bytes, free_bytes: total_bytes - 40, ..BrickStatus::new(SetId(0), member) };
+            status.marks.extend(self.damaged.get(&member.brick).map(|_| Mark {
+                gfid: Gfid([1; 16]),
+                start: 0,
+                end: 1,
+            }));
             if let Some(cause) = self.outages.get(&member.brick) {
                 status.take_offline(Fault::new(*cause, "gone"));
             }
@@ -121,8 +130,8 @@ impl Site {
             self.now_ms += MINUTE_MS;
             let (pool, volumes, now_ms) = (&Pool::of(&self.state), &[self.observe()], self.now_ms);
             self.downtimes.advance(pool, volumes, MINUTE_MS, now_ms);
-            let Site { state, downtimes, disks, need_reflinks, .. } = &*self;
-            let presence = &Presence::default();
+            self.presence.advance(&self.disks, MINUTE_MS);
+            let Site { state, downtimes, presence, disks, need_reflinks, .. } = &*self;
             let (steps, findings) =
                 Situation { state, pool, volumes, downtimes, disks, presence, need_reflinks, now_ms }.plan();
             for (old, step) in steps {
@@ -376,4 +385,25 @@ fn a_former_brick_is_forgotten_when_an_operator_takes_its_node_or_its_path() {
         Spare { id: brick(20), node: node(2), path: "/v".into(), mount_point: "/".into(), force: false, usage: None };
     assert_eq!(formers_after(Command::Spare(SpareAction::Add(spare))), []);
     assert_eq!(formers_after(Command::RemoveNode { node: node(2), now_ms: 0 }), []);
+}
+
+#[test]
+fn a_successor_waits_for_the_repair_although_the_returned_brick_is_reopened() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.damaged.extend([brick(1), brick(13)]);
+    site.lose(2);
+    site.after(31);
+    site.heal(13);
+    site.disks.insert(brick(2), Ok(SpareDisk::default()));
+    site.after(1);
+    site.heal(2);
+    site.outages.insert(brick(2), Cause::NotServed);
+    site.after(1);
+    site.outages.clear();
+    site.after(5);
+    assert_eq!(site.set().incoming, None);
+    site.damaged.remove(&brick(1));
+    site.after(1);
+    site.heal(13);
+    assert_eq!(site.set().in_sync, [brick(1), brick(13)]);
 }
