@@ -112,6 +112,11 @@ impl History {
         self.bound(peer).is_none()
     }
 
+    /// Whether this replica keeps a bound for this very peer. It drops those of bricks that have left the map.
+    pub(super) fn knows(&self, peer: BrickId) -> bool {
+        self.bounds.contains_key(&peer)
+    }
+
     /// Whether a peer knows of more than this replica had when they lost contact.
     pub(super) fn is_exceeded_by(&self, peer: BrickId, report: &Report) -> bool {
         self.bound(peer).is_some_and(|bound| match bound {

@@ -40,7 +40,11 @@ pub(super) fn judge_report(base: &Base, peer: BrickId, report: &Report, stream: 
 /// Whether this primary has lost changes that a peer knows of. If it has continued since, each has changes that the other lacks.
 pub(super) fn is_behind(base: &Base, peer: BrickId, report: &Report) -> bool {
     // The contents of a replica that an operator gave up prove nothing.
-    !base.map.fresh.contains(&peer) && base.history.is_exceeded_by(peer, report)
+    let is_given_up = base.map.fresh.contains(&peer);
+    // A former brick that returns may have met this replica long after the bound for unknown peers was set.
+    let is_forgotten =
+        base.map.incoming.as_ref().is_some_and(|it| it.member.brick == peer) && !base.history.knows(peer);
+    !is_given_up && !is_forgotten && base.history.is_exceeded_by(peer, report)
 }
 
 /// Compares a primary's state with the report of an in-sync backup. `next` is the next position that the primary would assign.

@@ -55,6 +55,10 @@ fn a_brick_that_a_spare_has_replaced_returns_with_the_last_good_copy() {
         let spare = add_spare(&pool.nodes, 3, &new)?;
         wait_until_replaced(&pool.nodes, 1, &spare)?;
         wait_until_named(&pool)?;
+        // When the primary meets a replica again, it drops what it knew of the former brick.
+        pool.volume("reset", &["spare-after"])?.ok()?;
+        pool.nodes.stop(3)?;
+        pool.nodes.start(3)?;
         pool.nodes.start(2)?;
         must_be_repaired(&pool, &tree, (&spare, &new.join("spare")))
     });
@@ -129,6 +133,8 @@ fn a_brick_takes_its_place_back_from_a_smaller_spare_which_stands_by() {
         wait_for_member(&pool, &pool.bricks(0)[1])?;
         wait_for_words(&pool.nodes, 1, &["spare", "list"], "it is smaller than that brick")?;
         tree.must_equal(&pool.tree()?)?;
+        let refusal = pool.nodes.brickctl(1, &["volume", "create", "other", "--force", &spare])?.refused(1)?;
+        ensure!(refusal.contains("holds a former brick"), "{refusal}");
         pool.nodes.stop(2)?;
         wait_for_member(&pool, &spare)?;
         tree.must_equal(&pool.tree()?)
