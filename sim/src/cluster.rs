@@ -49,6 +49,8 @@ pub enum Event {
     BadSector,
     /// The operator has started a `replace-brick`.
     Replacement,
+    /// A replaced brick has become the incoming one.
+    Return,
     QuotaChange,
     Snapshot,
     /// A fault has made the coordinator of a snapshot start again.
@@ -61,7 +63,7 @@ pub enum Event {
 }
 
 impl Event {
-    pub const ALL: [Event; 26] = [
+    pub const ALL: [Event; 27] = [
         Event::Failover,
         Event::Heal,
         Event::FullHealResumed,
@@ -83,6 +85,7 @@ impl Event {
         Event::FlippedByte,
         Event::BadSector,
         Event::Replacement,
+        Event::Return,
         Event::QuotaChange,
         Event::Snapshot,
         Event::SnapshotRetry,

@@ -5,8 +5,10 @@ use super::disk::brick_path;
 use super::faults::PHASE_MS;
 use super::manager;
 use super::process::{node_id, node_index};
+use brickfs_common::cluster::command::spare::{Purpose, SpareAction};
 use brickfs_common::cluster::command::{BrickAt, Command, NewBrick, ReplaceBrick};
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{BrickId, SetId};
+use brickfs_common::spares::former::Former;
 use tokio::time::sleep;
 
 /// The attempts at one replacement. Most refusals last only until a fault begins or ends.
@@ -34,6 +36,20 @@ pub fn start(cluster: &Cluster, set: SetId, from: usize, to: usize) -> bool {
     manager::commit_now(cluster, command)
 }
 
+/// Brings a replaced brick back a while after its successor has joined, as the leader does for its data.
+async fn bring_back(cluster: &Cluster, old: BrickId) {
+    for _ in 0..ATTEMPTS {
+        sleep(cluster.up_to(600)).await;
+        let map = cluster.manager.map().1;
+        let Some(former) = Former::find(&map, old) else { continue };
+        let place = BrickAt { volume: map.id, brick: former.place, now_ms: 0 };
+        let action = SpareAction::Readmit { old: place, former: old, purpose: Purpose::Return };
+        if manager::commit(cluster, Command::Spare(action)).await {
+            return cluster.count(Event::Return, 1);
+        }
+    }
+}
+
 /// Starts the scenario's replacements at random moments.
 pub async fn operate(cluster: &Cluster) {
     for _ in 0..cluster.scenario.replacements {
@@ -45,6 +61,11 @@ pub async fn operate(cluster: &Cluster) {
             let is_free = |node: &usize| *node == from || set.member_on(node_id(*node)).is_none();
             let to = cluster.rng().pick(&Vec::from_iter((0..cluster.nodes.len()).filter(is_free)));
             if start(cluster, set.id, from, to) {
+                // The simulator keeps one brick of a set on each node.
+                if let Some(old) = set.member_on(node_id(from)).filter(|_| from != to && cluster.scenario.seed % 2 == 1)
+                {
+                    bring_back(cluster, old.brick).await;
+                }
                 break;
             }
             sleep(cluster.up_to(300)).await;
