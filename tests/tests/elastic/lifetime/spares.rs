@@ -6,6 +6,7 @@ use super::overlaps::with_slow_heals;
 use super::programs::Load;
 use super::rot::{Block, has_archive};
 use super::volume::{Disk, KINDS, Volume};
+use crate::pool::make_files;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::eventually::eventually_ok;
 use rand::Rng as _;
@@ -68,8 +69,11 @@ pub fn return_in_refill(volume: &mut Volume, load: &Load<'_>, rng: &mut StdRng) 
     let old = choose_disk(volume, rng, |_| true)?;
     let (new, is_spare, is_stopped) = (new_disk(volume, &old, rng)?, rng.random::<bool>(), rng.random_ratio(1, 3));
     detail(&format!("by a spare: {is_spare}; the operator keeps the old brick: {is_stopped}"));
+    // Without these files, the refill would end before it had to keep to its budget.
+    volume.on_extra_mount(|root| make_files(root, "bulk", 3_000, 1_000))?;
     kill_disk(volume, load, &old)?;
     with_slow_heals(volume, |volume| {
+        volume.run("volume set", &["job-budget", "1%"])?;
         let frozen = while_absent(&old, || {
             if is_spare {
                 spare(volume, "add", &new)?;
@@ -98,6 +102,7 @@ pub fn return_in_refill(volume: &mut Volume, load: &Load<'_>, rng: &mut StdRng) 
     if is_spare {
         spare(volume, "remove", &new)?;
     }
+    volume.on_extra_mount(|root| Ok(std::fs::remove_dir_all(root.join("bulk"))?))?;
     wait_until_settled(volume)
 }
 

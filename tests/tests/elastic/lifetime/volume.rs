@@ -15,7 +15,7 @@ use brickfs_tests::scrub::Scrub;
 use brickfs_tests::site::{Machine, Site, VOLUME};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -166,6 +166,14 @@ impl Volume {
     pub fn mount(&self, client: usize) -> anyhow::Result<Mount> {
         let source = self.site.source(&[1, 2, 3], VOLUME);
         self.site.mount_with(&self.clients[client], Some(&source), &format!("mount-{client}"), "poll=off,timeout=120")
+    }
+
+    /// Does something on a further mount, while the programs use theirs.
+    pub fn on_extra_mount(&self, work: impl FnOnce(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
+        let source = self.site.source(&[1, 2, 3], VOLUME);
+        let mount = self.site.mount_with(&self.clients[0], Some(&source), "extra", "poll=off,timeout=120")?;
+        work(mount.path())?;
+        mount.unmount()
     }
 
     pub fn mount_snapshot(&self, name: &str) -> anyhow::Result<Mount> {
