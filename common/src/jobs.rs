@@ -7,6 +7,9 @@ use crate::scrub::Statuses;
 use crate::size_text::size;
 use serde::{Deserialize, Serialize};
 
+/// How the error of a heal begins if the healed replica is at fault. Its other errors are those of the source.
+pub const REFUSED_BY_REPLICA: &str = "the replica cannot store a change";
+
 /// The kinds of background work.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -7,7 +7,7 @@ use super::Pool;
 use crate::cluster::map::{MemberMap, SetMap};
 use crate::health::{Cause, ObservedVolume};
 use crate::ids::BrickId;
-use crate::jobs::{JobKind, JobStatus};
+use crate::jobs::{JobKind, JobStatus, REFUSED_BY_REPLICA};
 use crate::membership::set::Standing;
 use crate::volume_spec::spare_after_ms;
 use serde::{Deserialize, Serialize};
@@ -200,6 +200,11 @@ pub(super) fn has_bad_disk(volume: &ObservedVolume, set: &SetMap, member: &Membe
         Some(fault) => matches!(fault.cause, Cause::NotServed | Cause::DiskFailed | Cause::DiskHangs),
         None => why_unhealed(volume, set, member).is_some(),
     }
+}
+
+/// Whether a cause of downtime is an error of the brick from which the heal reads.
+pub(super) fn blames_source(cause: &str) -> bool {
+    cause.strip_prefix("its heal fails: ").is_some_and(|error| !error.starts_with(REFUSED_BY_REPLICA))
 }
 
 fn why_unhealed(volume: &ObservedVolume, set: &SetMap, member: &MemberMap) -> Option<String> {

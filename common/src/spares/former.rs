@@ -12,7 +12,7 @@
 //!
 //! This module keeps the records, which are an internal value of the volume. `returns` decides about them.
 
-use super::Pool;
+use super::{Pool, Stage};
 use crate::cluster::command::Command;
 use crate::cluster::command::spare::SpareAction;
 use crate::cluster::map::{Incoming, MemberMap, SetMap, VolumeMap};
@@ -39,6 +39,8 @@ pub struct Former {
     pub place: BrickId,
     /// Why it is remembered.
     pub role: Role,
+    /// It is the incoming brick because a member is overdue, so it is going to stay.
+    pub stands_in: bool,
     /// How often a predecessor has been brought back to that place.
     pub returns: u8,
     /// The digest of the data that was unreadable even with the predecessor in sync (`damage::unreadable`).
@@ -93,11 +95,11 @@ impl Former {
     /// Whether it is a predecessor on its way back to its own place.
     pub fn is_returning(&self, set: &SetMap) -> bool {
         let is_it = |it: &Incoming| it.member.brick == self.member.brick && it.replaces == self.place;
-        self.role == Role::Predecessor && set.incoming.as_ref().is_some_and(is_it)
+        self.role == Role::Predecessor && !self.stands_in && set.incoming.as_ref().is_some_and(is_it)
     }
 
     fn new(set: SetId, member: MemberMap, place: BrickId, role: Role) -> Former {
-        Former { set, member, place, role, returns: 0, known_damage: None, failure: None }
+        Former { set, member, place, role, stands_in: false, returns: 0, known_damage: None, failure: None }
     }
 }
 
@@ -207,6 +209,13 @@ fn end_replacement(
         let role = match record.is_some_and(|it| it.is_returning(was)) {
             true if pool.findings.smaller.contains(old) => Role::Standby,
             true => Role::Successor,
+            // It has only left its standby to supply data.
+            false
+                if pool.usage_of(*old).is_some_and(|it| matches!(it.stage, Stage::Abandoned(_)))
+                    && is_working(was, *old) =>
+            {
+                Role::Standby
+            }
             false => Role::Predecessor,
         };
         let displaced = was.member(*old).filter(|_| !was.fresh.contains(old));

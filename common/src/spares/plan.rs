@@ -3,11 +3,11 @@
 //! A refill continues if the old brick returns, because a half-filled spare is of no use. It pauses if the spare is smaller.
 
 use super::damage::unreadable;
-use super::downtime::Downtimes;
-use super::fit::{Candidate, SpareDisks, needed_bytes, remark};
+use super::downtime::{Downtimes, blames_source};
+use super::fit::{Candidate, SpareDisks, remark};
 use super::former::{Former, Role};
 use super::returns::Presence;
-use super::{Findings, Pool, brick_name};
+use super::{Findings, Pool, Stage, Usage, brick_name};
 use crate::cluster::command::spare::{Purpose, SpareAction, SpareRefusal, check_dispensable};
 use crate::cluster::command::{BrickAt, ChangeSet, Command, NewBrick, ReplaceBrick, SetAt};
 use crate::cluster::map::{MemberMap, SetMap};
@@ -200,12 +200,8 @@ impl Situation<'_> {
 
     /// A former brick that can replace a member. A predecessor has been retired, so it comes last, and only if its data is needed.
     fn former_for(&self, volume: &ObservedVolume, set: &SetMap, old: &MemberMap) -> Option<Former> {
-        let has_room = |former: &Former| {
-            let disk = self.disks.get(&former.member.brick).and_then(|disk| disk.as_ref().ok());
-            disk.is_some_and(|disk| disk.total_bytes >= needed_bytes(volume, set))
-        };
         let is_wanted = |former: &Former| former.role != Role::Predecessor || unreadable(volume, set).is_some();
-        let fits = |former: &Former| self.can_return(set, former, old.brick) && has_room(former) && is_wanted(former);
+        let fits = |former: &Former| self.can_return(volume, set, former, old.brick) && is_wanted(former);
         self.outside(volume, set).into_iter().filter(fits).min_by_key(|former| former.role == Role::Predecessor)
     }
 
@@ -241,6 +237,12 @@ impl Situation<'_> {
         let Some(failure) = failure.filter(|_| is_spare || self.state.cluster_version >= CLUSTER_VERSION_0_6) else {
             return Ok(None);
         };
+        let has_failed_so = |it: &Usage| {
+            it.replaces == brick_name(old) && matches!(&it.stage, Stage::Abandoned(why) if blames_source(why))
+        };
+        if !old_works && blames_source(failure) && self.pool.spares.iter().flat_map(|it| &it.usage).any(has_failed_so) {
+            return Err(format!("a second spare cannot be filled, so check the primary of its set: {failure}"));
+        }
         // Without an alternative, the best hope is that this brick recovers.
         let mut overdue = set.members.iter().filter(|member| self.downtimes.is_overdue(volume, member));
         if is_spare && old_works || overdue.any(|member| self.replace(volume, set, member, findings).is_ok()) {

@@ -8,7 +8,7 @@
 
 use super::damage::{all_work, is_settled, unreadable};
 use super::downtime::PROBATION_MS;
-use super::fit::{SpareDisks, set_bytes, shrinks};
+use super::fit::{SpareDisks, needed_bytes, set_bytes, shrinks};
 use super::former::{Former, Role, others_work};
 use super::plan::{Situation, Step};
 use super::{Pool, brick_name};
@@ -122,12 +122,13 @@ impl Situation<'_> {
     }
 
     /// Whether a former brick can become the incoming brick for a member now.
-    pub(super) fn can_return(&self, set: &SetMap, former: &Former, replaces: BrickId) -> bool {
+    pub(super) fn can_return(&self, volume: &ObservedVolume, set: &SetMap, former: &Former, replaces: BrickId) -> bool {
         let own = &former.member;
         // A predecessor that keeps failing has to work for longer each time: 0, 1, 3, 7 minutes and so on.
         let pause_ms = (((1u64 << former.returns.min(8)) - 1) * 60_000).min(PROBATION_MS);
         let needed_ms = if former.role == Role::Predecessor { pause_ms } else { 0 };
         self.presence.0.get(&own.brick).is_some_and(|ms| *ms >= needed_ms)
+            && self.size_of(volume, own.brick) >= Some(needed_bytes(volume, set))
             && !self.pool.is_in_maintenance(own.node, self.now_ms)
             && set.members.iter().all(|member| member.node != own.node || member.brick == replaces)
     }
@@ -151,7 +152,7 @@ impl Situation<'_> {
     /// The step for a former brick that is outside its set.
     pub(super) fn decide_former(&self, volume: &ObservedVolume, set: &SetMap, former: &Former) -> Option<Step> {
         let (place, unreadable) = (set.member(former.place)?, unreadable(volume, set));
-        let can_return = set.incoming.is_none() && self.can_return(set, former, place.brick);
+        let can_return = set.incoming.is_none() && self.can_return(volume, set, former, place.brick);
         let readmit = |purpose| self.readmit(volume, former, place, purpose);
         match former.role {
             Role::Predecessor | Role::Standby if may_have_data(former, unreadable) => {

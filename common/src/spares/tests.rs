@@ -48,6 +48,7 @@ struct Site {
     disks: SpareDisks,
     /// The bricks on which one and the same block is damaged.
     damaged: BTreeSet<BrickId>,
+    heal_error: Option<&'static str>,
     outages: BTreeMap<BrickId, Cause>,
     need_reflinks: BTreeSet<VolumeId>,
     now_ms: u64,
@@ -58,8 +59,9 @@ impl Site {
     fn with_spares_on(nodes: &[u8]) -> Site {
         let mut state = ClusterState::of_one_node(ClusterId([9; 16]), node(1), "n1");
         state.nodes.extend((2..=4).map(|i| (node(i), NodeState::first(&format!("n{i}"), Vec::new()))));
-        let (downtimes, presence, disks, damaged, outages, need_reflinks) = Default::default();
-        let mut site = Site { state, downtimes, presence, disks, damaged, outages, need_reflinks, now_ms: 0 };
+        let (downtimes, presence, disks, damaged, heal_error, outages, need_reflinks) = Default::default();
+        let mut site =
+            Site { state, downtimes, presence, disks, damaged, heal_error, outages, need_reflinks, now_ms: 0 };
         site.run(create("v", VOLUME, 1));
         site.run(Command::StartVolume { name: "v".into() });
         nodes.iter().for_each(|on| site.add(*on, 100));
@@ -119,7 +121,7 @@ impl Site {
             volume.bricks.insert(member.brick, status);
         }
         let jobs = self.set().catching_up.iter().filter_map(|brick| self.set().member(*brick));
-        let jobs = jobs.map(|member| heal_job(member, self.now_ms, None)).collect();
+        let jobs = jobs.map(|member| heal_job(member, self.now_ms, self.heal_error)).collect();
         volume.bricks.entry(self.set().primary).and_modify(|status| status.jobs = jobs);
         volume
     }
@@ -394,7 +396,7 @@ fn a_successor_waits_for_the_repair_although_the_returned_brick_is_reopened() {
     site.lose(2);
     site.after(31);
     site.heal(13);
-    site.disks.insert(brick(2), Ok(SpareDisk::default()));
+    site.disks.insert(brick(2), Ok(SpareDisk { total_bytes: 100, ..SpareDisk::default() }));
     site.after(1);
     site.heal(2);
     site.outages.insert(brick(2), Cause::NotServed);
@@ -406,4 +408,57 @@ fn a_successor_waits_for_the_repair_although_the_returned_brick_is_reopened() {
     site.after(1);
     site.heal(13);
     assert_eq!(site.set().in_sync, [brick(1), brick(13)]);
+}
+
+#[test]
+fn a_source_that_cannot_be_read_costs_one_spare_and_not_all() {
+    let mut site = Site::with_spares_on(&[3, 4]);
+    site.heal_error = Some("cannot read an object: EIO");
+    site.lose(2);
+    site.after(31);
+    site.begin_heal(13);
+    assert_eq!(site.after(32), ["abandoned", "filling"]);
+    site.begin_heal(14);
+    let third = Spare { id: brick(20), path: "/t/b".into(), usage: None, ..Pool::of(&site.state).spares[0].clone() };
+    site.disks.insert(third.id, site.disks[&brick(13)].clone());
+    site.run(Command::Spare(SpareAction::Add(third)));
+    assert_eq!(site.after(60), ["abandoned", "filling", "ready"]);
+    site.must_report(Cause::NoSpare, "check the primary of its set: its heal fails: cannot read an object");
+}
+
+#[test]
+fn a_former_brick_that_replaces_its_dead_successor_stays() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.damaged.extend([brick(1), brick(13)]);
+    site.lose(2);
+    site.after(31);
+    site.heal(13);
+    site.lose(13);
+    site.disks.insert(brick(13), Err("gone".into()));
+    site.disks.insert(brick(2), Ok(SpareDisk { total_bytes: 100, ..SpareDisk::default() }));
+    site.after(31);
+    site.heal(2);
+    site.damaged.clear();
+    site.after(1);
+    assert_eq!(Former::all(&site.state.volumes["v"].map), []);
+}
+
+#[test]
+fn a_standby_that_has_supplied_its_data_stands_by_again() {
+    let mut site = Site::with_spares_on(&[]);
+    site.add(3, 60);
+    site.lose(2);
+    site.after(31);
+    site.heal(13);
+    site.disks.insert(brick(2), Ok(SpareDisk { total_bytes: 100, ..SpareDisk::default() }));
+    site.after(1);
+    site.heal(2);
+    site.damaged.extend([brick(1), brick(2)]);
+    site.after(2);
+    site.heal(13);
+    site.damaged.clear();
+    site.after(1);
+    site.heal(2);
+    site.after(5);
+    assert!(Former::find(&site.state.volumes["v"].map, brick(13)).is_some_and(|it| it.is_standby()));
 }

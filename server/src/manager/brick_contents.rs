@@ -3,6 +3,7 @@
 use crate::manager::brick_path::BrickPath;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::spares::former::Former;
 use brickfs_common::volume_spec::shorten;
 use brickfs_host::misplaced::Homes;
 use brickfs_store::format::{DOT_DIR, read_identity};
@@ -31,6 +32,16 @@ pub fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result
             if let Some((volume, home)) = Homes::of(state.volumes.values()).get(identity.brick, identity.incarnation) {
                 let home = format!("{}:{}", home.node_name, home.path);
                 bail!("brick {brick} holds brick {home} of volume '{volume}', which is in use: use another directory");
+            }
+            if state
+                .volume_by_id(identity.volume)
+                .is_some_and(|volume| Former::find(&volume.map, identity.brick).is_some())
+            {
+                let name = identity.volume_name;
+                bail!(
+                    "brick {brick} holds a former brick of volume '{name}', which returns by itself if it is needed: use \
+                     another directory, or give it up with 'brickctl volume replace-brick {name} {brick} --stop'"
+                );
             }
             let known = state.volumes.values().any(|volume| volume.map.id == identity.volume);
             let name = identity.volume_name;

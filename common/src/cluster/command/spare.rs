@@ -195,12 +195,17 @@ fn readmit(
     }
     if former.role == Role::Predecessor {
         former.returns = former.returns.saturating_add(1);
-    } else if let Some(usage) = usage_mut(pool, brick) {
+    }
+    if let Some(usage) = usage_mut(pool, brick).filter(|_| purpose != Purpose::Return) {
         (usage.stage, usage.replaces) = (Stage::Filling, replaces);
     }
     pool.findings.smaller.extend(former.is_standby().then_some(brick));
     pool.findings.obstacles.remove(&old.brick);
-    Former::store(&mut volume.map, brick, Some(Former { failure: None, ..former }));
+    Former::store(
+        &mut volume.map,
+        brick,
+        Some(Former { failure: None, stands_in: purpose == Purpose::Replace, ..former }),
+    );
     Ok(())
 }
 

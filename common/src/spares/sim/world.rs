@@ -7,7 +7,7 @@ use crate::cluster::map::{MemberMap, SetMap};
 use crate::cluster::state::{CLUSTER_VERSION, ClusterState, NodeState};
 use crate::health::{BrickStatus, Cause, Fault, ObservedVolume};
 use crate::ids::{BrickId, ClusterId, Gfid, NodeId, SetId, VolumeId};
-use crate::jobs::{JobKind, JobStatus};
+use crate::jobs::{JobKind, JobStatus, REFUSED_BY_REPLICA};
 use crate::membership::replica_count::good_members;
 use crate::membership::set::{LeaveReason, Standing};
 use crate::membership::transition::SetChange;
@@ -278,7 +278,9 @@ impl World {
             let job = |other: &MemberMap| match (bug, &self.disks[&other.brick]) {
                 (Some(Bug::IgnoresFailingHeals), _) => heal_job(other, self.now_ms, None),
                 // A failing heal starts again and again, so its counts change.
-                (_, Disk { flaw: Some(Flaw::RefusesData), .. }) => heal_job(other, self.now_ms, Some("E2BIG")),
+                (_, Disk { flaw: Some(Flaw::RefusesData), .. }) => {
+                    heal_job(other, self.now_ms, Some(REFUSED_BY_REPLICA))
+                }
                 (_, disk) => heal_job(other, disk.healed, None),
             };
             let healed =

@@ -5,6 +5,7 @@ use super::super::shard::Shard;
 use super::Origin;
 use crate::SetEngine;
 use brickfs_common::ids::{BrickId, Gfid};
+use brickfs_common::jobs::REFUSED_BY_REPLICA;
 use brickfs_jobs::{Job, JobKind, Jobs};
 use brickfs_replication::catch_up::PIECE_BYTES;
 use brickfs_replication::full_heal::Checkpoint;
@@ -118,9 +119,7 @@ fn update(replica: &mut Replica, peer: BrickId, size_of: &dyn Fn(&Gfid) -> u64) 
     heal.show_progress(stream, size_of);
     let unreadable =
         replica.compares.last_failure.as_ref().filter(|_| stream.has_unreadable()).map(|it| it.what.clone());
-    if let Some(cause) =
-        stream.refusal.map(|error| format!("the replica cannot store a change: {error}")).or(unreadable)
-    {
+    if let Some(cause) = stream.refusal.map(|error| format!("{REFUSED_BY_REPLICA}: {error}")).or(unreadable) {
         replica.catch_up.jobs.fail(peer, &cause, now_ms);
     } else if heal.failed_at_ms.take_if(|at_ms| now_ms >= stream.begun_ms.max(*at_ms) + RECOVERED_AFTER_MS).is_some() {
         heal.job.succeeded();
