@@ -5,6 +5,7 @@ use super::snapshots::{ask_for_snapshot, failure};
 use super::support::*;
 use crate::disk::content::Corruption::{BadSector, FlippedByte};
 use brickfs_common::membership::transition::SetChange;
+use brickfs_replication::key::Key;
 use brickfs_replication::message::{Message, ToMember, ToPrimary};
 
 /// A block rots on one node, its neighbour is written, and these nodes lose power.
@@ -329,4 +330,44 @@ fn a_copy_of_an_unconfirmed_piece_still_takes_its_place_after_partial_writes() {
             stage.run(write(file, 0, &GOOD));
         });
     }
+}
+
+#[test]
+fn a_crash_during_a_heal_does_not_let_an_outdated_piece_pass_as_unconfirmed() {
+    let calls = each_in_turn(|calls| {
+        play(checksummed(2), |stage| {
+            let file = make_file(stage);
+            stage.kill(1);
+            stage.run(write_sync(file, 0, &[9; 8192]));
+            // The only copy of that write is marked, and a power loss leaves its checksums in doubt. It takes two pieces,
+            // because the receiver saves its header anyway for the first one's write intent.
+            [5, 4101].into_iter().for_each(|offset| corrupt(stage, 0, file, offset, FlippedByte));
+            stage.checksums_on(0, 0).scrub(&file.gfid, 0, u64::MAX).unwrap();
+            power_cycle(stage, 0);
+            stage.run(read(file, 8192, 9));
+            assert!(stage.checksums_on(0, 0).is_in_doubt(&file.gfid, 4096));
+            let is_piece = move |key: &Key| matches!(key, Key::Data { gfid, start: 0, .. } if *gfid == file.gfid);
+            let heal = stage.hold(move |it| {
+                matches!(&it.body, Body::Replica(_, Message::ToMember(_, ToMember::Heal { key, .. })) if is_piece(key))
+            });
+            stage.boot(1);
+            stage.until_caught(heal);
+            let answer = stage.hold(move |it| match &it.body {
+                Body::Replica(_, Message::ToPrimary(_, ToPrimary::Healed { keys, .. })) => keys.iter().all(is_piece),
+                _ => false,
+            });
+            stage.crash_after(1, calls);
+            stage.cluster.rules.end(heal, true);
+            stage.until(|| !stage.is_up(1) || stage.hits(answer) > 0);
+            let has_crashed = !stage.is_up(1);
+            stage.kill(1);
+            stage.cluster.rules.end(answer, false);
+            stage.boot(1);
+            stage.until(|| stage.in_sync(0).len() == 2);
+            assert_eq!([0, 4096].map(|offset| stage.call(read(file, offset, 9)).err()), [Some(Errno::EIO); 2]);
+            stage.run(write(file, 0, &GOOD));
+            has_crashed
+        })
+    });
+    assert!(calls > 1);
 }

@@ -75,17 +75,22 @@ impl Checksums {
         self.lock().epochs.is_some_and(|epochs| epochs.complete_to >= position)
     }
 
-    /// Stores pieces by their offsets. The marks are durable before any damaged byte is written.
+    /// Stores pieces by their offsets. The marks are durable before any checksum or damaged byte is written.
     pub(crate) fn receive(&self, gfid: &Gfid, file: &File, pieces: &[(u64, Received)]) -> Result<(), Errno> {
         // A heal can reach a new brick before its first upkeep.
         self.turn_on()?;
         let mut slot = self.lock();
         let announce = |ledger: &mut Ledger| {
             let size = ledger.size_for_reader(gfid, file)?.unwrap_or(0);
-            for (offset, received) in pieces.iter().filter(|(offset, _)| *offset < size) {
-                announce(ledger, gfid, offset / PIECE_BYTES, received)?;
+            let inside = pieces.iter().filter(|(offset, _)| *offset < size).map(|(at, it)| (at / PIECE_BYTES, it));
+            let new_sums = Vec::from_iter(inside.map(|(piece, it)| (piece, announce(ledger, gfid, piece, it))));
+            // The marks come first. After a crash, a piece with its source's checksum and no mark would pass as an
+            // unconfirmed copy of that version, and a repair could accept it although it has missed synced writes.
+            ledger.header.save()?;
+            for (piece, new) in new_sums {
+                new.map_or(Ok(()), |(sums, is_in_doubt)| ledger.replace_sum(gfid, piece, &sums, is_in_doubt))?;
             }
-            ledger.header.save().map(|()| size)
+            Ok(size)
         };
         let (size, mut rewritten) = (slot.before_change(announce)?.ok_or(Errno::EIO)?, Ranges::default());
         for (offset, received) in pieces.iter().filter(|(offset, _)| *offset < size) {
@@ -228,9 +233,10 @@ pub(super) fn is_intact_copy(ledger: &Ledger, gfid: &Gfid, piece: u64, content: 
     found == copied || state.patches.get(gfid, piece, content).is_some_and(|patch| patch.leads(copied, found))
 }
 
-fn announce(ledger: &mut Ledger, gfid: &Gfid, piece: u64, received: &Received) -> Result<(), Errno> {
+/// Notes a received piece in the header. Returns its new checksums and whether it is in doubt, unless it is unchanged.
+fn announce(ledger: &mut Ledger, gfid: &Gfid, piece: u64, received: &Received) -> Option<([Sum; 2], bool)> {
     let (sums, is_in_doubt) = match received {
-        Received::Unchanged => return Ok(()),
+        Received::Unchanged => return None,
         Received::Provisional(data) => ([CHANGED, provisional(sum_of(data))], true),
         Received::Damaged { sum, patch, is_in_doubt, copy_of, .. } => {
             match is_in_doubt {
@@ -250,5 +256,5 @@ fn announce(ledger: &mut Ledger, gfid: &Gfid, piece: u64, received: &Received) -
         }
     };
     ledger.epochs.doubts.take_if(|_| is_in_doubt);
-    ledger.replace_sum(gfid, piece, &sums, is_in_doubt)
+    Some((sums, is_in_doubt))
 }
