@@ -371,3 +371,24 @@ fn a_crash_during_a_heal_does_not_let_an_outdated_piece_pass_as_unconfirmed() {
     });
     assert!(calls > 1);
 }
+
+#[test]
+fn a_copy_of_an_unconfirmed_piece_counts_although_it_has_replaced_a_bad_sector() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+        stage.kill(1);
+        corrupt(stage, 1, file, 5, BadSector);
+        rot_before_outage(stage, file, 0, 0..1);
+        stage.restart(0);
+        let unconfirmed = stage.stored_data(0, 0, file);
+        stage.boot(1);
+        stage.until(|| stage.in_sync(0).len() == 2);
+        stage.until_caught(repairs);
+        corrupt(stage, 0, file, 5, BadSector);
+        stage.discard(repairs);
+        assert_eq!(stage.call(read(file, 0, 9)).err(), None);
+        assert!(stage.read(file) == unconfirmed);
+        stage.run(write(file, 0, &GOOD));
+    });
+}

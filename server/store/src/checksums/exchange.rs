@@ -93,6 +93,7 @@ impl Checksums {
             Ok(size)
         };
         let (size, mut rewritten) = (slot.before_change(announce)?.ok_or(Errno::EIO)?, Ranges::default());
+        let mut overwritten = Vec::new();
         for (offset, received) in pieces.iter().filter(|(offset, _)| *offset < size) {
             let (Received::Provisional(data) | Received::Damaged { data: Some(data), .. }) = received else { continue };
             let (piece, mut data) = (offset / PIECE_BYTES, data.clone());
@@ -101,12 +102,18 @@ impl Checksums {
             // A part of a bad sector cannot be written. The repair replaces it.
             if own != sum_of(&data) && (own != UNKNOWN || data.len() == PIECE) {
                 file.write_all_at(&data, *offset)?;
+                overwritten.push(piece);
             }
             if matches!(received, Received::Provisional(_)) {
                 rewritten.insert(only(piece));
             }
         }
         let finish = |ledger: &mut Ledger| {
+            // A write replaces a bad sector. `inspect` would go on skipping it, and miss a copy that a repair needs.
+            let state = &mut ledger.header.state;
+            for piece in overwritten.iter().filter(|piece| state.marks.count(gfid, only(**piece)) > 0) {
+                state.unreadable.remove(gfid, only(*piece));
+            }
             ledger.unmark_rewritten(gfid, &rewritten)?;
             rewritten.within(ALL).for_each(|pieces| _ = ledger.unconfirmed.insert(gfid, pieces));
             Ok(())
