@@ -392,3 +392,29 @@ fn a_copy_of_an_unconfirmed_piece_counts_although_it_has_replaced_a_bad_sector()
         stage.run(write(file, 0, &GOOD));
     });
 }
+
+#[test]
+fn a_heal_from_a_provisional_piece_that_is_damaged_since_spares_an_intact_copy() {
+    play(Scenario { nodes: 3, ..checksummed(2) }, |stage| {
+        let file = make_file(stage);
+        let repairs = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Repair { .. }))));
+        stage.kill(1);
+        rot_before_outage(stage, file, 0, 0..1);
+        stage.restart(0);
+        stage.boot(1);
+        stage.until(|| stage.in_sync(0).len() == 2);
+        stage.promote(0, 1);
+        stage.replace_brick(0, 0, 2);
+        stage.until(|| stage.in_sync(0).contains(&2));
+        assert!([1, 2].iter().all(|node| stage.checksums_on(*node, 0).has_provisional(&file.gfid)));
+        corrupt(stage, 1, file, 5, BadSector);
+        stage.kill(2);
+        // The backup misses a write to the same 64 KiB, so its heal includes the damaged piece.
+        stage.run(write_sync(file, 4096, &GOOD[..9]));
+        stage.boot(2);
+        stage.until(|| stage.in_sync(0).len() == 2);
+        stage.cluster.rules.end(repairs, false);
+        assert_eq!(stage.call(read(file, 0, 9)).err(), None);
+        assert!(stage.read(file) == GOOD);
+    });
+}

@@ -54,6 +54,7 @@ use crate::images::btrfs;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 pub use doubts::Epochs;
+pub(crate) use doubts::provisional;
 pub use exchange::Inspected;
 pub(crate) use exchange::Received;
 use header::Header;

@@ -6,7 +6,9 @@
 
 use super::PosixStore;
 use super::data::{self, DataState, Extent};
-use crate::checksums::{Checksums, Inspected, PIECE_BYTES, Patch, Received, ResentWrite, Sum, Verdict, sum_of};
+use crate::checksums::{
+    Checksums, Inspected, PIECE_BYTES, Patch, Received, ResentWrite, Sum, Verdict, provisional, sum_of,
+};
 use crate::files::{DataFile as _, Reserved};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -216,8 +218,10 @@ fn decide(
     let has_data = ours.iter().any(|byte| *byte != 0);
     let is_verified = has_data && matches!(own.verdict, Verdict::Good | Verdict::Provisional);
     let (agrees, changes) = (details.is_unconfirmed && ours == theirs, patch.as_ref().filter(|it| it.has_changes()));
+    // If the source's piece was provisional before its damage, `sum` is the candidate that made it so.
+    let has_sum = |bytes: &[u8], sum: Sum| sum_of(bytes) == sum || (is_in_doubt && provisional(sum_of(bytes)) == sum);
     let proven = match sum.filter(|_| changes.is_none() || !is_in_doubt) {
-        Some(sum) => [&ours, &theirs].into_iter().find(|bytes| sum_of(bytes) == sum).cloned(),
+        Some(sum) => [&ours, &theirs].into_iter().find(|bytes| has_sum(bytes, sum)).cloned(),
         None => patched,
     };
     let trusted = || changes.map_or_else(|| Some(ours.clone()), |patch| patch.apply_unchecked(&ours));
