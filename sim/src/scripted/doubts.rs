@@ -3,10 +3,13 @@
 use super::repairs::{GOOD, checksummed, corrupt, make_file};
 use super::snapshots::{ask_for_snapshot, failure};
 use super::support::*;
+use crate::disk::brick_path;
 use crate::disk::content::Corruption::{BadSector, FlippedByte};
 use brickfs_common::membership::transition::SetChange;
 use brickfs_replication::key::Key;
 use brickfs_replication::message::{Message, ToMember, ToPrimary};
+use brickfs_store::fs::File;
+use rustix::fs::OFlags;
 
 /// A block rots on one node, its neighbour is written, and these nodes lose power.
 fn rot_before_outage(stage: &Stage, file: ObjectRef, rotten: usize, nodes: std::ops::Range<usize>) {
@@ -414,6 +417,33 @@ fn a_heal_from_a_provisional_piece_that_is_damaged_since_spares_an_intact_copy()
         stage.boot(2);
         stage.until(|| stage.in_sync(0).len() == 2);
         stage.cluster.rules.end(repairs, false);
+        assert_eq!(stage.call(read(file, 0, 9)).err(), None);
+        assert!(stage.read(file) == GOOD);
+    });
+}
+
+#[test]
+fn a_heal_spares_an_intact_piece_that_is_still_marked_as_unreadable() {
+    play(checksummed(2), |stage| {
+        let file = make_file(stage);
+        stage.kill(1);
+        // The backup misses a write to the same 64 KiB, so its heal includes the damaged piece.
+        stage.run(write_sync(file, 4096, &GOOD[..9]));
+        corrupt(stage, 0, file, 5, FlippedByte);
+        let heal =
+            stage.hold(body!(Replica(_, Message::ToMember(_, ToMember::Heal { key: Key::Data { start: 0, .. }, .. }))));
+        stage.boot(1);
+        stage.until_caught(heal);
+        corrupt(stage, 1, file, 5, BadSector);
+        stage.checksums_on(1, 0).scrub(&file.gfid, 0, u64::MAX).unwrap();
+        // A repair leaves the same if a crash follows its write.
+        stage.cluster.nodes[1].disks.as_operator(|| {
+            let stored = File::open_with(brick_path(1, 0).join("f"), OFlags::WRONLY).unwrap();
+            stored.write_all_at(&GOOD[..4096], 0).unwrap();
+        });
+        assert_eq!(stage.checksums_on(1, 0).unreadable_pieces(), 1);
+        stage.release(heal);
+        stage.until(|| stage.in_sync(0).len() == 2);
         assert_eq!(stage.call(read(file, 0, 9)).err(), None);
         assert!(stage.read(file) == GOOD);
     });

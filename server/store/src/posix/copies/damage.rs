@@ -154,7 +154,12 @@ pub(super) fn salvage(
     let mut left = Unsettled::default();
     for damage in damage {
         let (offset, details) = (damage.offset, damage.details);
-        let (own, piece) = (checksums.inspect(gfid, offset)?, offset..offset.saturating_add(PIECE_BYTES));
+        let (mut own, piece) = (checksums.inspect(gfid, offset)?, offset..offset.saturating_add(PIECE_BYTES));
+        if own.verdict == Verdict::Damaged && own.data.is_empty() {
+            // A crash can leave a repaired piece marked as unreadable. It may be the last good copy, so read it again.
+            checksums.verify(gfid, piece.clone())?;
+            own = checksums.inspect(gfid, offset)?;
+        }
         let (theirs, end) = as_sent(&own.data, piece.clone(), &sent, state);
         let end = end.max(details.end);
         left.least_size = left.least_size.max(end.min(sent.end));
