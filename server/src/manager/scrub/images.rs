@@ -12,6 +12,7 @@ use brickfs_common::ids::{Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::scrub::damage::MARKS_SHOWN;
 use brickfs_common::scrub::images::ImageCursor;
 use brickfs_common::scrub::{Phase, Progress};
+use brickfs_common::spares::former::Former;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_jobs::{Budget, Host, Job, JobKind, Jobs, Step, Task};
 use brickfs_set::scrub::{Batch, is_transient};
@@ -33,6 +34,10 @@ pub(super) fn follow(scrubber: &Arc<Scrubber>, state: &ClusterState, node: NodeI
     let Some(images) = scrubber.host().map(|host| host.images()) else { return };
     let mut bricks = BTreeMap::new();
     for volume in state.volumes.values().filter(|volume| !volume.snapshots.is_unused()) {
+        // An incoming brick shares its node with a member at times, and a former one may return.
+        let formers = Former::all(&volume.map).into_iter().map(|former| former.member);
+        let others = volume.bricks().cloned().chain(formers).filter(|member| member.node == node);
+        bricks.extend(others.map(|member| (member.brick, &volume.snapshots)));
         for set in &volume.map.with_drained().sets {
             let Some(member) = set.member_on(node).cloned() else { continue };
             bricks.insert(member.brick, &volume.snapshots);

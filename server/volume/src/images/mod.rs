@@ -108,7 +108,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// See the module.
 pub struct Images {
     /// What reads and scrubs have found.
-    pub damage: KnownDamage,
+    pub damage: Arc<KnownDamage>,
     /// See `Exports`.
     pub exports: Exports,
     node: Node,
@@ -120,7 +120,7 @@ impl Images {
     /// Loads the known damage from the node's `notes` directory.
     pub fn new(node: Node, notes: &Path) -> Arc<Images> {
         Arc::new(Images {
-            damage: KnownDamage::load(notes),
+            damage: Arc::new(KnownDamage::load(notes)),
             exports: Exports::default(),
             node,
             lanes: Mutex::default(),
@@ -156,10 +156,10 @@ impl Images {
         let (Some(image), Ok(place)) = (image, places.clone().try_acquire_owned()) else {
             return Box::pin(ready(Err(Stop::UNAVAILABLE)));
         };
-        let exports = self.exports.clone();
+        let (exports, damage) = (self.exports.clone(), self.damage.clone());
         let (sender, answer) = oneshot::channel();
         lane(Box::new(move || {
-            let reply = calls::answer(&image, ask, &exports);
+            let reply = calls::answer(&image, ask, &exports, &damage);
             drop(place);
             drop(sender.send(reply));
         }));
