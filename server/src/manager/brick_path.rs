@@ -79,7 +79,8 @@ pub fn check_brick_but(
     force: bool,
     but: Option<BrickId>,
 ) -> anyhow::Result<CheckedBrick> {
-    check_disk_is_in_place(&brick, state, force)?;
+    // Only a reset gives up the brick that belongs at the path. Other commands have always let nodes share a disk.
+    check_disk_is_in_place(&brick, state, force || but.is_none())?;
     let checked = locate_brick(brick, state, but)?;
     if checked.existing.is_some() {
         check_contents(&checked.brick, state)?;

@@ -39,7 +39,7 @@ fn brickctl_gets_replies_in_its_own_version() {
         ensure!(fields(&older["cluster"])? == CLUSTER_FIELDS, "{older:#}");
         ensure!(fields(&older["cluster"]["nodes"][0])? == NODE_FIELDS, "{older:#}");
         let Said::Done(newer) = status(1, 99)? else { bail!("an overlapping range is refused") };
-        ensure!(newer["cluster"]["nodes"][0]["protocol"] == json!({"min": 1, "max": 5}), "{newer:#}");
+        ensure!(newer["cluster"]["nodes"][0]["protocol"] == json!({"min": 1, "max": 6}), "{newer:#}");
         ensure!(!matches!(status(98, 99)?, Said::Done(_)));
         // The audit log has the line that the caller got.
         eventually_ok("the refusal is recorded", HEALTHY_TIMEOUT, || {
