@@ -93,8 +93,8 @@ causes! {
         "bring back any absent replica; the brick is then compared and healed, as 'brickctl volume jobs VOLUME' shows";
     UnreadableFiles, "unreadable-files", Damaged,
         "bring back any replica that is absent or out of sync, because it may have good copies; only then delete or replace \
-         the files that 'brickctl volume status VOLUME' lists, or repair the file system if they cannot be deleted \
-         (see docs/repairs.md)";
+         the files that 'brickctl volume status VOLUME' lists, or repair the file system if they cannot be deleted; \
+         a directory may only need to be accepted (see docs/repairs.md)";
     FilesSetAside, "files-set-aside", Degraded,
         "copy what you need from .brickfs/aside/lost on that brick to a mount, then delete that directory";
     UnsafeFileSystem, "unsafe-file-system", Degraded,
@@ -128,8 +128,8 @@ causes! {
     SpareUnusable, "spare-unusable", Degraded,
         "bring back its node and its disk, or run 'brickctl spare remove' and add an empty directory";
     FormerBrick, "former-brick", Degraded,
-        "bring back its node and its disk and leave its files alone, because it returns by itself once the other replicas \
-         work; to give it up, run 'brickctl volume replace-brick VOLUME BRICK --stop'";
+        "leave its files alone, and have its node running and its disk mounted at its path; the rest is automatic while the \
+         other replicas work; to give it up, run 'brickctl volume replace-brick VOLUME BRICK --stop'";
     Held, "held", ReadOnly, "wait a minute for it to return, then see 'is held' in docs/troubleshooting.md";
     Restored, "restored", Unavailable, "bring back all bricks of the set";
     NoPrimary, "no-primary", Unavailable, "try again in a few seconds, then see the log of brickd on that node";

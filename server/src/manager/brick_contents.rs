@@ -3,6 +3,7 @@
 use crate::manager::brick_path::BrickPath;
 use anyhow::{Context as _, bail};
 use brickfs_common::cluster::state::ClusterState;
+use brickfs_common::spares::brick_name;
 use brickfs_common::spares::former::Former;
 use brickfs_common::volume_spec::shorten;
 use brickfs_host::misplaced::Homes;
@@ -33,14 +34,12 @@ pub fn check_contents(brick: &BrickPath, state: &ClusterState) -> anyhow::Result
                 let home = format!("{}:{}", home.node_name, home.path);
                 bail!("brick {brick} holds brick {home} of volume '{volume}', which is in use: use another directory");
             }
-            if state
-                .volume_by_id(identity.volume)
-                .is_some_and(|volume| Former::find(&volume.map, identity.brick).is_some())
-            {
-                let name = identity.volume_name;
+            let former = state.volume_by_id(identity.volume).and_then(|it| Former::find(&it.map, identity.brick));
+            if let Some(former) = former {
+                let (name, home) = (identity.volume_name, brick_name(&former.member));
                 bail!(
-                    "brick {brick} holds a former brick of volume '{name}', which returns by itself if it is needed: use \
-                     another directory, or give it up with 'brickctl volume replace-brick {name} {brick} --stop'"
+                    "brick {brick} holds a former brick of volume '{name}', which may be needed at {home}: use another \
+                     directory, or give it up with 'brickctl volume replace-brick {name} {home} --stop'"
                 );
             }
             let known = state.volumes.values().any(|volume| volume.map.id == identity.volume);

@@ -7,6 +7,7 @@ use brickfs_tests::case::{Case, case};
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{VOLUME, brick_on};
+use brickfs_tests::run::shell;
 use brickfs_tests::scrub::flip;
 use brickfs_tests::tree::Tree;
 use std::fs;
@@ -110,11 +111,14 @@ fn an_operator_can_give_up_a_former_brick() {
         let old = &pool.bricks(0)[1];
         let refusal = pool.volume("reset-set", &["0", "--from", old, "--accept-loss"])?.refused(1)?;
         ensure!(refusal.contains("needs no reset"), "{refusal}");
+        let accept = || pool.volume("scrub", &["accept", &format!("/{FILE}")]);
+        let refusal = accept()?.refused(1)?;
+        ensure!(refusal.contains(&format!("the former brick {old} may have the right data")), "{refusal}");
         let said = pool.volume("replace-brick", &[old, "--stop"])?.ok()?;
         ensure!(said.contains("will not return"), "{said}");
         let status = pool.volume("status", &[])?.ok()?;
         ensure!(!status.contains("may have good copies"), "{status}");
-        Ok(())
+        accept()?.ok().map(drop)
     });
 }
 
@@ -138,5 +142,30 @@ fn a_brick_takes_its_place_back_from_a_smaller_spare_which_stands_by() {
         pool.nodes.stop(2)?;
         wait_for_member(&pool, &spare)?;
         tree.must_equal(&pool.tree()?)
+    });
+}
+
+#[test]
+fn a_former_brick_repairs_a_snapshot_on_all_replicas() {
+    case(MOUNT, |case| {
+        let mut pool = start(case, 2, 10)?;
+        pool.snapshot("create", &["before", "--copy"])?.ok()?;
+        let (tree, mount) = (pool.tree_of_snapshot("before")?, pool.mount("deleter")?);
+        // Otherwise the new brick would repair its image from the live file.
+        fs::remove_file(mount.path().join(FILE))?;
+        mount.unmount()?;
+        pool.wait_healthy()?;
+        pool.nodes.stop(2)?;
+        let image = shell(r#"ls -d "$1"/.brickfs/snapshots/[0-9]*"#, &[&pool.path(0, 0)])?.ok()?;
+        let file = Path::new(image.trim()).join(FILE);
+        let good = fs::read(&file)?;
+        flip(&file, 5_000)?;
+        let spare = add_spare(&pool.nodes, 3, &disk(&pool.dir, "new")?)?;
+        pool.volume("set", &["spare-after", "1s"])?.ok()?;
+        wait_until_named(&pool)?;
+        pool.nodes.start(2)?;
+        wait_for_member(&pool, &spare)?;
+        ensure!(fs::read(&file)? == good, "the volume is healthy, but the first image is still damaged");
+        tree.must_equal(&pool.tree_of_snapshot("before")?)
     });
 }

@@ -206,10 +206,6 @@ fn the_outages_of_a_node_add_up_across_its_returns_and_changes_of_leader() {
     case(MOUNT, |case| {
         let mut pool = start(case, 2, 10)?;
         let spare = add_spare(&pool.nodes, 4, &disk(&pool.dir, "new")?)?;
-        // A second volume makes the leader look every second, without shortening the limit of the first.
-        let other = brick_on(1, &pool.dir.join("other"));
-        pool.nodes.brickctl(1, &["volume", "create", "other", "--force", &other])?.ok()?;
-        pool.nodes.brickctl(1, &["volume", "set", "other", "spare-after", "1s"])?.ok()?;
         pool.volume("set", &["spare-after", "40s"])?.ok()?;
         pool.nodes.kill(2)?;
         let total_ms = |nodes: &Nodes| -> anyhow::Result<u64> {

@@ -13,6 +13,8 @@ use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::scrub::ScrubAction;
 use brickfs_common::scrub::damage::Mark;
 use brickfs_common::scrub::report::{ScrubState, ScrubStatus};
+use brickfs_common::spares::brick_name;
+use brickfs_common::spares::former::{Former, Role};
 use brickfs_common::stripes::with_piece;
 use brickfs_common::volume_spec::{has_checksums, shorten};
 use brickfs_set::scrub::marks;
@@ -93,6 +95,13 @@ pub fn accept(manager: &Manager, name: &str, path: &str) -> anyhow::Result<Admin
             continue;
         }
         let lost = lost_pieces(manager, set, primary, &file).with_context(|| format!("cannot accept '{shown}'"))?;
+        let former = Former::of_set(map, set.id).into_iter().find(|it| it.role != Role::UnfilledStandby);
+        if let Some(brick) = former.filter(|_| !lost.is_empty()).map(|former| brick_name(&former.member)) {
+            anyhow::bail!(
+                "cannot accept '{shown}': the former brick {brick} may have the right data: bring it back, or give it up \
+                 with 'brickctl volume replace-brick {name} {brick} --stop'"
+            );
+        }
         if !lost.is_empty() {
             orders.push((set, primary.node, BrickOrder::AcceptDamage(FileOnBrick { pieces: lost, ..file })));
         }

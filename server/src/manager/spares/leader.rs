@@ -29,7 +29,7 @@ use std::sync::{Arc, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 const TICK: Duration = Duration::from_secs(1);
-/// The pause between two rounds, unless a volume's `spare-after` is shorter.
+/// The pause between two rounds, unless an eighth of a volume's `spare-after` is shorter.
 const PAUSE_MAX_MS: u64 = 10_000;
 /// Of a longer gap between two observations, only this much counts as downtime: the leader may have been suspended.
 const GAP_MAX: Duration = Duration::from_secs(60);
@@ -65,7 +65,7 @@ pub async fn use_spares(manager: Weak<Manager>) {
 
 /// The pause between two rounds, or `None` if there is nothing to watch.
 fn pause_of(state: &ClusterState) -> Option<Duration> {
-    let limits = state.volumes.values().filter_map(|volume| spare_after_ms(&volume.map.options));
+    let limits = state.volumes.values().filter_map(|volume| Some(spare_after_ms(&volume.map.options)? / 8));
     let has_formers = state.volumes.values().any(|volume| volume.started && !Former::all(&volume.map).is_empty());
     (has_formers || !Pool::of(state).spares.is_empty())
         .then(|| Duration::from_millis(limits.fold(PAUSE_MAX_MS, u64::min)))
