@@ -9,7 +9,7 @@ use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{HANGING_DISK, LOOP_MOUNT, MOUNT};
-use brickfs_tests::nodes::brick_on;
+use brickfs_tests::nodes::{Nodes, brick_on};
 use brickfs_tests::process::waits_for_frozen;
 use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree};
@@ -201,4 +201,25 @@ fn a_new_brick_serves_while_the_old_disk_of_its_node_hangs() {
 #[test]
 fn a_new_brick_serves_while_its_node_still_waits_to_open_the_old_disk() {
     case(HANGING_DISK, |case| hang_throughout(case, true));
+}
+
+/// Such a cluster keeps a node's bricks in one shard, for `read-without-lease`.
+#[test]
+fn a_new_brick_serves_while_the_old_disk_hangs_in_a_cluster_of_two_nodes() {
+    case(HANGING_DISK, |case| {
+        let dir = case.in_memory()?;
+        let (disk, nodes) = (LoopFs::make(&dir, "disk", Kind::Ext4, 64)?, Nodes::cluster(&dir, 2)?);
+        let run = |args: &[&str]| nodes.brickctl(1, &[&["volume", args[0], VOLUME], &args[1..]].concat())?.ok();
+        let (old, new) = (brick_on(2, &disk.path().join("old")), dir.join("new"));
+        run(&["create", "--replica=2", "--force", "--start", &brick_on(1, &dir.join("kept")), &old])?;
+        let mount = Mount::start(&nodes.socket(1), &format!("localhost:/{VOLUME}"), &dir.join("mount"), &[])?;
+        fs::write(mount.path().join("file"), "before")?;
+        let _frozen = disk.freeze()?;
+        fs::write(mount.path().join("file"), "without the old brick")?;
+        run(&["replace-brick", &old, &brick_on(2, &new), "--force", "--no-wait", "--no-compare"])?;
+        eventually_ok("the volume is healthy", PATIENCE, || run(&["status", "--check"]))?;
+        fs::write(mount.path().join("file"), "on the new brick")?;
+        ensure!(fs::read(new.join("file"))? == b"on the new brick");
+        mount.unmount()
+    });
 }

@@ -23,6 +23,9 @@ use std::time::Duration;
 /// How long a replica's disk may take to name its device. A shard that waits this long over a map is not stalled yet.
 const DEVICE_PATIENCE: Duration = Duration::from_secs(3);
 
+/// Stands for the device of a first shard whose bricks were placed without a look at their disks.
+const UNKNOWN_DEVICE: u64 = u64::MAX;
+
 /// The shard of each brick and each set.
 pub(super) struct Placement {
     node: NodeId,
@@ -67,7 +70,7 @@ impl Placement {
     /// Looks at the bricks. `is_pair` says that the cluster has two nodes.
     pub fn find(map: &VolumeMap, context: &Context, is_pair: bool) -> Placement {
         let placement = Placement::new(context.node, is_pair);
-        placement.follow(map, context, |_| ());
+        placement.follow(map, context, false, |_| ());
         placement
     }
 
@@ -84,12 +87,24 @@ impl Placement {
 
     /// Places the bricks that are new here. Each shard calls this before it takes over the map.
     /// `add_shard` gets the index of each further shard, before any brick is placed there.
-    pub fn follow(&self, map: &VolumeMap, context: &Context, add_shard: impl Fn(usize)) {
+    pub fn follow(&self, map: &VolumeMap, context: &Context, is_first_stalled: bool, add_shard: impl Fn(usize)) {
         let (new, bricks): (Vec<&SetMap>, Vec<BrickId>) = self.unplaced(map).unzip();
         // Reads without a lease look at all local replicas under one lock (PROTOCOL 24).
         let may_stand_in =
             self.is_pair && reads_without_lease(&map.options) && map.live_sets().any(|set| set.members.len() > 1);
-        let devices = if may_stand_in && self.count() == 1 { vec![None; new.len()] } else { devices_of(&new, context) };
+        // A brick that replaces one in a shard which hangs matters more.
+        let is_rescue = is_first_stalled && new.iter().any(|set| lock(&self.sets).contains_key(&set.id));
+        if is_rescue {
+            let mut devices = lock(&self.devices);
+            if devices.is_empty() {
+                devices.push(UNKNOWN_DEVICE);
+            }
+        }
+        let devices = if may_stand_in && self.count() == 1 && !is_rescue {
+            vec![None; new.len()]
+        } else {
+            devices_of(&new, context)
+        };
         for ((set, brick), device) in new.iter().zip(bricks).zip(devices) {
             self.place(set.id, brick, device, &add_shard);
         }

@@ -240,6 +240,11 @@ impl Served {
         self.wake_followers(&mut lock(&self.life));
     }
 
+    fn place_bricks(self: &Arc<Self>, placement: &Arc<Placement>, map: &VolumeMap) {
+        let is_first_stalled = self.shards().first().is_some_and(|shard| shard.health.is_stalled());
+        placement.follow(map, &self.context, is_first_stalled, |index| self.add_shard(placement, index));
+    }
+
     /// Gives a thread to the placing of new replicas. Each shard's step does the same, but all of them may hang.
     fn wake_placer(self: &Arc<Self>, life: &mut Life) {
         let Version { applied, map } = life.wanted.clone();
@@ -250,7 +255,7 @@ impl Served {
         life.is_placing = true;
         self.on_thread(move |served| {
             // After a panic, the shards' steps run into the same one and report it.
-            let place = || placement.follow(&map, &served.context, |index| served.add_shard(&placement, index));
+            let place = || served.place_bricks(&placement, &map);
             drop(catch_unwind(AssertUnwindSafe(place)));
             let mut life = lock(&served.life);
             life.is_placing = false;
@@ -346,7 +351,7 @@ impl Served {
     fn take_over_map(self: &Arc<Self>, index: usize, Version { applied, map }: &Version) -> bool {
         let (shard, node) = (&self.shards()[index], self.context.node);
         if let Some((placement, list)) = self.placement.get().zip(self.shards.get()) {
-            placement.follow(map, &self.context, |index| self.add_shard(placement, index));
+            self.place_bricks(placement, map);
             if handover::receive_sets(self, placement, (index, shard), (*applied, map)) {
                 list.note_move();
             }
