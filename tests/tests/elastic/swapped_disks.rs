@@ -152,9 +152,11 @@ fn only_a_brick_of_another_node_makes_a_correctly_mounted_disk_suspect() {
         let linked = site.brick(1, "link/b");
         site.create("linked", &[&linked])?;
         site.create("beside", &[&site.brick(1, "one/c")])?;
-        // This is how the disk would look in the wrong server.
         let elsewhere = site.brick(2, "one/d");
-        site.must_refuse(&["volume", "create", "shared", &elsewhere], &linked)?;
-        site.create("shared", &[&elsewhere])
+        site.run(&["volume", "create", "shared", "--start", "--replica=2", &site.brick(3, "two/d"), &elsewhere])?;
+        site.wait_healthy("shared")?;
+        // This is how the disk would look in the wrong server.
+        fs::rename(site.dir.join("one/d"), site.dir.join("one/gone"))?;
+        site.must_refuse(&["volume", "reset-brick", "shared", &elsewhere, "--no-compare"], &linked)
     });
 }
