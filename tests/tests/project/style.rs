@@ -30,7 +30,7 @@ const EDGES: &[(&str, &str)] = &[
     ("jobs", "common store"),
     ("set", "common transport replication records store jobs"),
     ("volume", "common host transport replication records store jobs set"),
-    ("lifecycle", "common replication records store jobs set volume"),
+    ("lifecycle", "common host replication records store jobs set volume"),
     ("server", "common proto host transport packaging replication records store jobs set volume lifecycle"),
     ("sim", "common proto client mount replication records store jobs set volume lifecycle"),
     ("admin", "common proto client"),
