@@ -1,13 +1,12 @@
 //! What nodes ask of a sealed image. It travels as postcard, so the order of variants and fields is the format.
 
 use super::ImageAt;
-use super::damage::KnownDamage;
 use super::exports::{Chunk, Exports, Request};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::snapshot::queries::Shared;
 use brickfs_store::checksums::frozen::{FrozenFile, Outline};
-use brickfs_store::checksums::samples::{Merged, SAMPLE_PIECES, Sample};
+use brickfs_store::checksums::samples::{SAMPLE_PIECES, Sample};
 use brickfs_store::checksums::{Checksums, PIECE_BYTES};
 use brickfs_store::images::paths::{self, Paths};
 use brickfs_store::images::{census, shared};
@@ -57,19 +56,12 @@ pub enum Reply {
 }
 
 /// Answers for an image on this node. This waits for the disk.
-pub fn answer(image: &ImageAt, ask: Ask, exports: &Exports, damage: &KnownDamage) -> Result<Reply, Errno> {
+pub fn answer(image: &ImageAt, ask: Ask, exports: &Exports) -> Result<Reply, Errno> {
     let open = |gfid| FrozenFile::open(&Checksums::of_image(&image.path())?, gfid)?.ok_or(Errno::ESTALE);
     let is_valid =
         |it: &Range<u64>| !it.is_empty() && it.end - it.start <= SAMPLE_PIECES && it.end < u64::MAX / PIECE_BYTES;
     Ok(match ask {
-        Ask::Sample(gfid, pieces) if is_valid(&pieces) => {
-            let sample = open(gfid)?.sample(&pieces)?;
-            // The image that asks may have got its damage from this one, and may leave before a good copy returns.
-            if let Some(damaged) = Merged::of(std::slice::from_ref(&sample), pieces).missing() {
-                damage.note(&image.member, image.number, gfid, damaged);
-            }
-            Reply::Sample(sample)
-        }
+        Ask::Sample(gfid, pieces) if is_valid(&pieces) => Reply::Sample(open(gfid)?.sample(&pieces)?),
         Ask::Outline(gfid) => Reply::Outline(open(gfid)?.outline()?),
         Ask::Paths(files, from) if files.len() <= PATHS_MAX => {
             Reply::Paths(paths::search(&image.path(), &files, from)?)

@@ -21,6 +21,7 @@ use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
 use brickfs_common::snapshot::Snapshot;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_set::Stop;
+use brickfs_store::checksums::samples::Merged;
 use brickfs_store::images::path_of;
 pub use calls::{Ask, Call, Reply};
 use damage::KnownDamage;
@@ -159,7 +160,14 @@ impl Images {
         let (exports, damage) = (self.exports.clone(), self.damage.clone());
         let (sender, answer) = oneshot::channel();
         lane(Box::new(move || {
-            let reply = calls::answer(&image, ask, &exports, &damage);
+            let sampled = if let Ask::Sample(gfid, pieces) = &ask { Some((*gfid, pieces.clone())) } else { None };
+            let reply = calls::answer(&image, ask, &exports);
+            // The image that asks may have got its damage from this one, and may leave before a good copy returns.
+            if let (Some((gfid, pieces)), Ok(Reply::Sample(sample))) = (sampled, &reply)
+                && let Some(damaged) = Merged::of(std::slice::from_ref(sample), pieces).missing()
+            {
+                damage.note(&image.member, image.number, gfid, damaged);
+            }
             drop(place);
             drop(sender.send(reply));
         }));
