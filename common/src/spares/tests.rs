@@ -76,7 +76,7 @@ impl Site {
         let (id, mount_point) = (brick(10 + on), "/s".to_owned());
         self.disks.insert(id, Ok(SpareDisk { available_bytes, total_bytes: available_bytes, ..SpareDisk::default() }));
         let spare = Spare { id, node: node(on), path: "/s/b".into(), mount_point, force: false, usage: None };
-        self.run(Command::Spare(SpareAction::Add(spare)));
+        self.run(Command::Spare(SpareAction::Add(spare.into())));
     }
 
     fn set(&self) -> &SetMap {
@@ -385,7 +385,7 @@ fn a_former_brick_is_forgotten_when_an_operator_takes_its_node_or_its_path() {
     assert_eq!(renamed[0].member.node_name, "other");
     let spare =
         Spare { id: brick(20), node: node(2), path: "/v".into(), mount_point: "/".into(), force: false, usage: None };
-    assert_eq!(formers_after(Command::Spare(SpareAction::Add(spare))), []);
+    assert_eq!(formers_after(Command::Spare(SpareAction::Add(spare.into()))), []);
     assert_eq!(formers_after(Command::RemoveNode { node: node(2), now_ms: 0 }), []);
 }
 
@@ -421,7 +421,7 @@ fn a_source_that_cannot_be_read_costs_one_spare_and_not_all() {
     site.begin_heal(14);
     let third = Spare { id: brick(20), path: "/t/b".into(), usage: None, ..Pool::of(&site.state).spares[0].clone() };
     site.disks.insert(third.id, site.disks[&brick(13)].clone());
-    site.run(Command::Spare(SpareAction::Add(third)));
+    site.run(Command::Spare(SpareAction::Add(third.into())));
     assert_eq!(site.after(60), ["abandoned", "filling", "ready"]);
     site.must_report(Cause::NoSpare, "check the primary of its set: its heal fails: cannot read an object");
 }

@@ -26,7 +26,7 @@ const STANDBY: &str = "it is smaller than that brick, which works again; it is u
 #[allow(missing_docs)] // the operands are described in `Pool` and `Spare`
 pub enum SpareAction {
     /// Adds a free spare.
-    Add(Spare),
+    Add(Box<Spare>),
     /// Forgets a spare. A brick that was made on it stays in its volume.
     Remove { node: NodeId, path: String },
     /// Announces the maintenance of a node, or ends it.

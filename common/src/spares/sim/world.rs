@@ -131,7 +131,7 @@ impl World {
             let on = node(world.rng.below(NODES.into()) as u8);
             let NewBrick { brick: id, node, path, .. } = world.new_disk(on, &[2_000, 1_000, 1_000, 950, 600, 300, 150]);
             let spare = Spare { id, node, mount_point: path.clone(), path, force: false, usage: None };
-            world.state = apply(&world.state, &Command::Spare(SpareAction::Add(spare))).unwrap();
+            world.state = apply(&world.state, &Command::Spare(SpareAction::Add(spare.into()))).unwrap();
         }
         world
     }

@@ -49,7 +49,8 @@ pub(super) fn change(manager: &Manager, id: CommandId, order: &SpareOrder) -> an
             let (node, path, force) = (find_node(&brick.node)?, brick.path.clone(), *force);
             manager.check_reachable(&[(node, brick)])?;
             let disk = test(manager, node, BrickOrder::ProbeSpare { path: path.clone(), force, mount_point: None })?;
-            SpareAction::Add(Spare { id: BrickId(id), node, path, mount_point: disk.mount_point, force, usage: None })
+            let spare = Spare { id: BrickId(id), node, path, mount_point: disk.mount_point, force, usage: None };
+            SpareAction::Add(spare.into())
         }
         SpareOrder::Remove { brick } => {
             let brick = parse_brick(brick)?;
