@@ -230,13 +230,18 @@ fn end_replacement(
     }
 }
 
-/// Updates a record's node name. False if an operator has given the brick up.
+/// Updates a record's node name and place. False if an operator has given the brick up.
 fn refresh(former: &mut Former, state: &ClusterState, map: &VolumeMap, pool: &Pool) -> bool {
     let (Some(node), Some(set)) = (state.nodes.get(&former.member.node), map.sets.get(usize::from(former.set.0)))
     else {
         return false;
     };
     former.member.node_name.clone_from(&node.name);
+    // A node has at most one member of a set, so that is the only one that the brick can replace.
+    let neighbour = set.members.iter().find(|it| it.node == former.member.node);
+    if let Some(neighbour) = neighbour.filter(|_| matches!(former.role, Role::Predecessor | Role::Standby)) {
+        former.place = neighbour.brick;
+    }
     let own = &former.member;
     let is_reused = state.bricks().any(|(_, it)| it.node == own.node && it.path == own.path && it != own)
         || pool.free().any(|spare| spare.node == own.node && spare.path == own.path);

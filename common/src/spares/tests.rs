@@ -462,3 +462,18 @@ fn a_standby_that_has_supplied_its_data_stands_by_again() {
     site.after(5);
     assert!(Former::find(&site.state.volumes["v"].map, brick(13)).is_some_and(|it| it.is_standby()));
 }
+
+#[test]
+fn a_former_brick_returns_although_its_node_has_got_another_member() {
+    let mut site = Site::with_spares_on(&[3]);
+    site.damaged.extend([brick(1), brick(13), brick(20)]);
+    site.lose(2);
+    site.after(31);
+    site.heal(13);
+    let new = Spare { id: brick(20), node: node(2), ..Pool::of(&site.state).spares[0].clone() };
+    site.run(Command::ReplaceBrick(replacement(brick(1), &new)));
+    site.heal(20);
+    site.disks.insert(brick(2), Ok(SpareDisk { total_bytes: 100, ..SpareDisk::default() }));
+    site.after(1);
+    assert_eq!(site.set().incoming.as_ref().map(|it| (it.member.brick, it.replaces)), Some((brick(2), brick(20))));
+}
