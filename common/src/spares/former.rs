@@ -41,6 +41,8 @@ pub struct Former {
     pub role: Role,
     /// It is the incoming brick because a member is overdue, so it is going to stay.
     pub stands_in: bool,
+    /// The leader has seen unreadable data that it may have. A stopped volume reports no damage, so this is stored.
+    pub is_needed: bool,
     /// How often a predecessor has been brought back to that place.
     pub returns: u8,
     /// The digest of the data that was unreadable even with the predecessor in sync (`damage::unreadable`).
@@ -99,7 +101,17 @@ impl Former {
     }
 
     fn new(set: SetId, member: MemberMap, place: BrickId, role: Role) -> Former {
-        Former { set, member, place, role, stands_in: false, returns: 0, known_damage: None, failure: None }
+        Former {
+            set,
+            member,
+            place,
+            role,
+            stands_in: false,
+            is_needed: false,
+            returns: 0,
+            known_damage: None,
+            failure: None,
+        }
     }
 }
 

@@ -156,7 +156,11 @@ impl Situation<'_> {
         let readmit = |purpose| self.readmit(volume, former, place, purpose);
         match former.role {
             Role::Predecessor | Role::Standby if may_have_data(former, unreadable) => {
-                (can_return && all_work(volume, set)).then(|| readmit(Purpose::Return))
+                let what = format!("keep {} {}", volume.state.map.name, brick_name(&former.member));
+                let need = || Step::spare(SpareAction::Need(self.at(volume, former.member.brick)), what);
+                (can_return && all_work(volume, set))
+                    .then(|| readmit(Purpose::Return))
+                    .or((!former.is_needed).then(need))
             }
             Role::Predecessor if !is_settled(volume, set) => None,
             Role::Predecessor => {

@@ -163,7 +163,15 @@ fn a_former_brick_repairs_a_snapshot_on_all_replicas() {
         let spare = add_spare(&pool.nodes, 3, &disk(&pool.dir, "new")?)?;
         pool.volume("set", &["spare-after", "1s"])?.ok()?;
         wait_until_named(&pool)?;
+        eventually_ok("the leader has noted that the brick is needed", PATIENCE, || {
+            ensure!(pool.nodes.cluster_json(1)?.to_string().contains(r#"is_needed\":true"#));
+            Ok(())
+        })?;
+        pool.volume("stop", &[])?.ok()?;
+        let refusal = pool.snapshot("restore", &["before"])?.refused(1)?;
+        ensure!(refusal.contains(&format!("would give up {}", pool.bricks(0)[1])), "{refusal}");
         pool.nodes.start(2)?;
+        eventually_ok("the volume is started", PATIENCE, || pool.volume("start", &[])?.ok())?;
         wait_for_member(&pool, &spare)?;
         ensure!(fs::read(&file)? == good, "the volume is healthy, but the first image is still damaged");
         tree.must_equal(&pool.tree_of_snapshot("before")?)

@@ -110,6 +110,11 @@ pub enum SnapshotRefusal {
     Started(String),
     #[error("bricks of volume '{0}' are being added, removed, replaced or rebalanced: finish or stop that first")]
     Changing(String),
+    #[error(
+        "a restore would give up {1}, which may have the last good copy of some data: start the volume and bring that brick \
+         back, or give it up with 'brickctl volume replace-brick {0} {1} --stop'"
+    )]
+    FormerBrickNeeded(String, String),
     #[error("a set has lost all its images of snapshot '{0}', so it cannot be used: delete it")]
     Incomplete(String),
     #[error(

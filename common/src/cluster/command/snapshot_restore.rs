@@ -14,6 +14,8 @@ use crate::cluster::state::VolumeState;
 use crate::ids::{BrickId, VolumeId};
 use crate::membership::left::note_left;
 use crate::snapshot::{Restore, Snapshot, derive_id, drained};
+use crate::spares::brick_name;
+use crate::spares::former::Former;
 use crate::versions::CLUSTER_VERSION_0_4;
 use std::collections::BTreeSet;
 
@@ -94,6 +96,9 @@ pub(super) fn begin_restore(volume: &mut VolumeState, name: &str, now_ms: u64) -
         () if is_changing(&volume.map) => return Err(SnapshotRefusal::Changing(own_name)),
         () if !snapshot.is_safe(&restored.map) => return Err(SnapshotRefusal::Incomplete(name.to_owned())),
         () => {}
+    }
+    if let Some(former) = Former::all(&volume.map).iter().find(|former| former.is_needed) {
+        return Err(SnapshotRefusal::FormerBrickNeeded(own_name, brick_name(&former.member)));
     }
     let is_unfit = |set: &&SetMap| volume.map.is_retired(set.id) && set.members.len() != usize::from(volume.replica);
     if let Some(set) = restored.map.live_sets().find(is_unfit) {

@@ -43,6 +43,8 @@ pub enum SpareAction {
     Pause { old: BrickAt, new: BrickId, reason: String },
     /// Begins the replacement of `old` by a former brick of its set.
     Readmit { old: BrickAt, former: BrickId, purpose: Purpose },
+    /// Notes that a former brick may have unreadable data.
+    Need(BrickAt),
     /// Forgets a former brick.
     Forget(BrickAt),
 }
@@ -65,8 +67,8 @@ pub enum Purpose {
 impl SpareAction {
     /// See `Command::needs_version`.
     pub(super) fn needs_version(&self) -> u32 {
-        use SpareAction::{Fill, Forget, Pause, Readmit};
-        if matches!(self, Fill { .. } | Pause { .. } | Readmit { .. } | Forget(_)) {
+        use SpareAction::{Fill, Forget, Need, Pause, Readmit};
+        if matches!(self, Fill { .. } | Pause { .. } | Readmit { .. } | Need(_) | Forget(_)) {
             CLUSTER_VERSION_0_6
         } else {
             CLUSTER_VERSION_0_5
@@ -144,6 +146,11 @@ pub(super) fn apply(state: &mut ClusterState, action: &SpareAction) -> Result<()
         }
         SpareAction::Note(findings) => pool.findings = Findings::clone(findings).limited(),
         SpareAction::Readmit { old, former, purpose } => readmit(state, &mut pool, old, *former, *purpose)?,
+        SpareAction::Need(at) => {
+            let map = &mut volume::by_id_mut(state, at.volume)?.map;
+            let former = Former::find(map, at.brick).ok_or(SpareRefusal::Outdated)?;
+            Former::store(map, at.brick, Some(Former { is_needed: true, ..former }));
+        }
         SpareAction::Forget(at) => {
             let map = &mut volume::by_id_mut(state, at.volume)?.map;
             let is_outside = map.sets.iter().all(|set| set.member(at.brick).is_none());
