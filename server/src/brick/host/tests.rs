@@ -200,9 +200,6 @@ fn a_power_loss_on_one_disk_has_the_other_disks_scanned_too() {
     let nameless = std::fs::File::open(dirs[1].path().join(&names[0])).unwrap();
     std::fs::remove_file(dirs[1].path().join(&names[0])).unwrap();
     std::fs::write(dirs[0].path().join("b/.brickfs/mounted"), "another 7\n").unwrap();
-    let (_host, began) = (start(&events, &map, ways), Instant::now());
-    while nameless.metadata().unwrap().nlink() > 0 {
-        assert!(began.elapsed() < Duration::from_secs(30), "the second brick was not scanned");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    let _host = start(&events, &map, ways);
+    wait_for("the second brick was not scanned", || nameless.metadata().unwrap().nlink() == 0);
 }
