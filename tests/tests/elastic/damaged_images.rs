@@ -169,25 +169,44 @@ fn damage_without_a_good_image_is_reported_by_snapshot_and_path() {
     });
 }
 
+/// Damages `FILE` on both bricks. It has its name in `s0`, and is deleted but still open in `s1`.
+fn damage_a_deleted_file(case: &Case) -> anyhow::Result<History> {
+    let history = History::make(case, Kind::Xfs, 1, 0)?;
+    let (pool, mount) = (&history.pool, history.pool.mount("mount")?);
+    let path = mount.path().join(FILE);
+    fs::write(&path, content())?;
+    let open = fs::File::open(&path)?;
+    open.sync_all()?;
+    (0..2).try_for_each(|member| flip(&pool.path(0, member).join(FILE), 0))?;
+    pool.snapshot("create", &["s0"])?.ok()?;
+    fs::remove_file(&path)?;
+    pool.snapshot("create", &["s1"])?.ok()?;
+    drop(open);
+    mount.unmount().map(|()| history)
+}
+
 #[test]
 fn damage_in_a_file_that_was_deleted_while_open_is_reported_only_where_it_has_a_name() {
     case(&DISKS, |case| {
-        let history = History::make(case, Kind::Xfs, 1, 0)?;
-        let (pool, mount) = (&history.pool, history.pool.mount("mount")?);
-        let path = mount.path().join(FILE);
-        fs::write(&path, content())?;
-        let open = fs::File::open(&path)?;
-        open.sync_all()?;
-        (0..2).try_for_each(|member| flip(&pool.path(0, member).join(FILE), 0))?;
-        pool.snapshot("create", &["s0"])?.ok()?;
-        fs::remove_file(&path)?;
-        pool.snapshot("create", &["s1"])?.ok()?;
-        drop(open);
-        mount.unmount()?;
-
+        let pool = damage_a_deleted_file(case)?.pool;
         let report = pool.volume("scrub", &["start", "--watch"])?.stdout;
         ensure!(report.contains("snapshot 's0': /dir/file"), "{report}");
         pool.snapshot("delete", &["s0"])?.ok()?;
         pool.wait_healthy()
+    });
+}
+
+/// After a read, unlike in a scrub, the bricks try their repairs one after the other.
+#[test]
+fn bricks_do_not_keep_reporting_the_damage_of_a_deleted_file_to_each_other() {
+    case(&DISKS, |case| {
+        let history = damage_a_deleted_file(case)?;
+        ensure!(errno(history.read(0)?) == Some(libc::EIO));
+        history.scrub.wait("both bricks have tried to repair the named file", |status| {
+            let damage = status["snapshot_damage"].as_array().into_iter().flatten();
+            damage.filter(|damage| damage["path"] == "/dir/file").count() == 2
+        })?;
+        history.pool.snapshot("delete", &["s0"])?.ok()?;
+        history.pool.wait_healthy()
     });
 }

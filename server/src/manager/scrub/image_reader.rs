@@ -6,8 +6,6 @@ use brickfs_common::scrub::Cursor;
 use brickfs_set::scrub::{Batch, is_transient};
 use brickfs_store::checksums::Checksums;
 use brickfs_store::checksums::frozen::{Checked, FrozenFile, RowListing, expects_file};
-use brickfs_store::format::DOT_DIR;
-use brickfs_store::fs;
 use brickfs_store::walker::{Area, Walker};
 use brickfs_volume::images::ImageAt;
 use brickfs_volume::images::damage::KnownDamage;
@@ -66,7 +64,7 @@ impl ImageReader {
                 continue;
             }
             // The pass has not read the other image's deleted files.
-            let was_verified = !damaged.contains(&gfid) && verified.is_some_and(|it| !is_deleted(it, gfid));
+            let was_verified = !damaged.contains(&gfid) && verified.is_some_and(|it| !it.has_deleted(gfid));
             let checked = match check(&own, other.as_ref().filter(|_| was_verified), self.cursor) {
                 Ok(checked) => checked,
                 Err(error) if is_transient(error) => return Err(error),
@@ -102,12 +100,6 @@ impl ImageReader {
         }
         Ok(())
     }
-}
-
-/// Whether a file was deleted before the snapshot, but not freed yet. No program can reach it, so its damage is harmless.
-pub fn is_deleted(image: &ImageAt, gfid: Gfid) -> bool {
-    let orphan = image.path().join(DOT_DIR).join("orphans").join(gfid.hex());
-    !image.volume.map.is_part(gfid) && fs::lstat(orphan.as_path()).is_ok()
 }
 
 fn check(own: &Checksums, verified: Option<&Checksums>, Cursor { gfid, offset }: Cursor) -> Result<Checked, Errno> {

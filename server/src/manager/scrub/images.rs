@@ -1,7 +1,7 @@
 //! The job that looks after the images of one brick, and the only one that changes them. In this order, it repairs new
 //! damage, finds the paths of what is left, and continues the scrub. Failed repairs take turns with the scrub.
 
-use super::image_reader::{ImageReader, is_deleted};
+use super::image_reader::ImageReader;
 use super::{Scrubber, Threads, lock, pass};
 use crate::manager::name_check::images as names;
 use brickfs_common::cluster::map::MemberMap;
@@ -186,7 +186,7 @@ impl Task for Work<'_> {
             {
                 damage.suspect_neighbours(entry, &held);
             }
-            let is_harmless = matches!(result, Ok(Outcome::Unreadable(_))) && is_deleted(image, entry.mark.gfid);
+            let is_harmless = matches!(result, Ok(Outcome::Unreadable(_))) && image.has_deleted(entry.mark.gfid);
             damage.settle(brick, entry, if is_harmless { Ok(Outcome::Intact) } else { result });
         } else if let Some((_, image)) = unnamed {
             self.find_paths(job, image).await;

@@ -17,11 +17,13 @@ use crate::{AskNode, BoxFuture, PeerCall, PeerReply};
 use brickfs_common::cluster::map::MemberMap;
 use brickfs_common::cluster::state::VolumeState;
 use brickfs_common::errno::Errno;
-use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
+use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::snapshot::Snapshot;
 use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_set::Stop;
 use brickfs_store::checksums::samples::Merged;
+use brickfs_store::format::DOT_DIR;
+use brickfs_store::fs;
 use brickfs_store::images::path_of;
 pub use calls::{Ask, Call, Reply};
 use damage::KnownDamage;
@@ -65,6 +67,12 @@ impl ImageAt {
     /// Its directory.
     pub fn path(&self) -> PathBuf {
         path_of(Path::new(&self.member.path), self.number)
+    }
+
+    /// Whether a file was deleted before the snapshot, but not freed yet. No program can reach it, so its damage is harmless.
+    pub fn has_deleted(&self, gfid: Gfid) -> bool {
+        let orphan = self.path().join(DOT_DIR).join("orphans").join(gfid.hex());
+        !self.volume.map.is_part(gfid) && fs::lstat(orphan.as_path()).is_ok()
     }
 
     fn snapshot(&self) -> Option<&Snapshot> {
@@ -163,8 +171,10 @@ impl Images {
             let sampled = if let Ask::Sample(gfid, pieces) = &ask { Some((*gfid, pieces.clone())) } else { None };
             let reply = calls::answer(&image, ask, &exports);
             // The image that asks may have got its damage from this one, and may leave before a good copy returns.
+            // A deleted file gets no entry: each brick would drop its own after it has caused one on the other, for ever.
             if let (Some((gfid, pieces)), Ok(Reply::Sample(sample))) = (sampled, &reply)
                 && let Some(damaged) = Merged::of(std::slice::from_ref(sample), pieces).missing()
+                && !image.has_deleted(gfid)
             {
                 damage.note(&image.member, image.number, gfid, damaged);
             }
