@@ -12,12 +12,12 @@
 //!
 //! This module keeps the records, which are an internal value of the volume. `returns` decides about them.
 
-use super::{Pool, Stage};
+use super::{Pool, Stage, brick_name};
 use crate::cluster::command::Command;
-use crate::cluster::command::spare::SpareAction;
+use crate::cluster::command::spare::{SpareAction, SpareRefusal};
 use crate::cluster::map::{Incoming, MemberMap, SetMap, VolumeMap};
 use crate::cluster::state::ClusterState;
-use crate::ids::{BrickId, SetId, VolumeId};
+use crate::ids::{BrickId, NodeId, SetId, VolumeId};
 use crate::membership::transition::SetChange;
 use crate::snapshot::healing::is_working;
 use crate::versions::CLUSTER_VERSION_0_6;
@@ -152,6 +152,16 @@ pub(crate) fn seat(map: &VolumeMap, set: &SetMap, brick: BrickId) -> Option<SetM
         fresh: next.added.clone(),
         ..next
     })
+}
+
+/// Refuses the removal of a node that has a former brick which its set needs.
+pub(crate) fn check_removal(state: &ClusterState, node: NodeId) -> Result<(), SpareRefusal> {
+    for (name, volume) in &state.volumes {
+        if let Some(former) = Former::all(&volume.map).iter().find(|it| it.is_needed && it.member.node == node) {
+            return Err(SpareRefusal::FormerBrickNeeded(name.clone(), brick_name(&former.member)));
+        }
+    }
+    Ok(())
 }
 
 /// Adapts the records to what a command has done.

@@ -170,6 +170,8 @@ fn a_former_brick_repairs_a_snapshot_on_all_replicas() {
         pool.volume("stop", &[])?.ok()?;
         let refusal = pool.snapshot("restore", &["before"])?.refused(1)?;
         ensure!(refusal.contains(&format!("would give up {}", pool.bricks(0)[1])), "{refusal}");
+        let refusal = pool.nodes.brickctl(1, &["peer", "remove", "node-2"])?.refused(1)?;
+        ensure!(refusal.contains(&format!("would give up {}", pool.bricks(0)[1])), "{refusal}");
         pool.nodes.start(2)?;
         eventually_ok("the volume is started", PATIENCE, || pool.volume("start", &[])?.ok())?;
         wait_for_member(&pool, &spare)?;

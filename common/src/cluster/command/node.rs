@@ -9,6 +9,7 @@ use crate::cluster::state::{
 use crate::cluster::token::TokenHash;
 use crate::ids::{CertSerial, NodeId};
 use crate::snapshot::drained;
+use crate::spares::former;
 use crate::volume_spec::{is_node_name, shorten};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -143,6 +144,7 @@ pub(super) fn remove(state: &mut ClusterState, node: NodeId, now_ms: u64) -> Res
         return Err(Refusal::NodeHasBricks { node: name, bricks: named });
     }
     drained::refuse(state, |brick| brick.node == node)?;
+    former::check_removal(state, node)?;
     let removed = state.nodes.remove(&node).ok_or(Refusal::UnknownNode(node))?;
     for certificate in removed.certificates.into_iter().chain(state.ca.forget(node)) {
         revoke(state, certificate.serial, certificate.ends_ms, now_ms)?;

@@ -100,6 +100,11 @@ pub enum SpareRefusal {
     LastImage(String),
     #[error("the incoming brick may not displace a working brick now")]
     Barred,
+    #[error(
+        "this would give up {1}, which may have the last good copy of some data: bring that brick back, or give it up with \
+         'brickctl volume replace-brick {0} {1} --stop'"
+    )]
+    FormerBrickNeeded(String, String),
 }
 
 /// Whether a brick is out of sync and not being healed, or has never been in sync.
