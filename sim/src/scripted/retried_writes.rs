@@ -1,6 +1,10 @@
-//! A client retries a write after a power loss on all replicas, while another client writes the same file (R6, PROTOCOL 19).
+//! A client retries a write after a power loss on all replicas, while another client writes the same file (R6, PROTOCOL 19),
+//! or after its data was damaged.
 
-use crate::script::*;
+use super::repairs::{GOOD, checksummed, corrupt, make_file};
+use super::support::*;
+use crate::disk::content::Corruption::{BadSector, FlippedByte};
+use brickfs_replication::message::{Message, ToMember};
 
 /// Runs a change of client 1 to the first four bytes, loses its reply, and keeps the retry away during `meanwhile`.
 /// Returns the retry's error and the file's contents.
@@ -90,5 +94,42 @@ fn a_retry_runs_again_if_the_other_client_wrote_other_bytes() {
             outage(stage, Kept::Nothing);
         });
         assert_eq!(found, (None, "aaaabb".into()));
+    }
+}
+
+/// Client 1 writes to a piece, and both nodes die before node 1 has the write. The client is cut off.
+fn crash_during_write(stage: &Stage) -> (ObjectRef, Op) {
+    let file = make_file(stage);
+    let effects = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Apply { .. }))));
+    let first = stage.begin(1, write_sync(file, 0, b"new"));
+    stage.until_caught(effects);
+    // The last write before a crash has no stored result.
+    start_waiting(stage, write(file, 8192, &GOOD[..9])).abandon();
+    stage.partition(&[Host::Client(1)]);
+    (0..2).for_each(|node| stage.kill(node));
+    stage.discard(effects);
+    (file, first)
+}
+
+#[test]
+fn the_retry_of_a_write_fails_if_a_repair_undoes_it() {
+    for how in [FlippedByte, BadSector] {
+        for retries_before_repair in [false, true] {
+            play(checksummed(2), |stage| {
+                let (file, first) = crash_during_write(stage);
+                corrupt(stage, 0, file, 50, how);
+                stage.boot(0);
+                stage.until(|| stage.in_sync(0) == [0]);
+                if retries_before_repair {
+                    stage.reconnect();
+                    stage.sleep(3_000);
+                }
+                stage.boot(1);
+                stage.until(|| stage.in_sync(0).len() == 2);
+                assert!(stage.read(file) == GOOD, "{how:?}");
+                stage.reconnect();
+                assert_eq!(stage.errno(&first), Some(Errno::EIO), "{how:?}, {retries_before_repair}");
+            });
+        }
     }
 }

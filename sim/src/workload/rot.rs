@@ -164,6 +164,7 @@ impl<'a> Rot<'a> {
         let verifier = match self.file.write(client, offset, &data[..length], sync).await {
             Ok(verifier) => verifier,
             Err(Errno::EIO) if is_partial && self.page(index).may_refuse_write(start) => return Ok(()),
+            Err(Errno::EIO) if self.page(index).may_refuse_retry() => return Ok(()),
             Err(errno) => return Err(format!("a write of {length} bytes fails: {errno}: {}", self.describe(index))),
         };
         let parts = if is_partial { 1 } else { 2 };

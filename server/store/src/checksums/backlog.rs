@@ -389,7 +389,7 @@ fn hash(checksums: &Checksums, gfid: &Gfid, from: u64, worked: &mut Worked) -> R
 }
 
 /// Stores the checksums that were found in pieces without one. A bad piece keeps its newest candidate instead.
-fn store_found(
+pub(super) fn store_found(
     ledger: &mut Ledger,
     (gfid, size): (&Gfid, u64),
     pieces: Range<u64>,

@@ -221,6 +221,9 @@ fn inspect(ledger: &mut Ledger, gfid: &Gfid, file: &File, piece: u64) -> Result<
         None => note_unreadable(ledger, gfid, piece).map(|()| Verdict::Damaged)?,
     };
     let (data, newest) = (data.unwrap_or_default(), ledger.candidates_of(gfid, piece)?.pop());
+    if newest.is_some() && !verdict.is_served() {
+        ledger.disputed.insert_or_widen(gfid, only(piece));
+    }
     let is_unchanged = verdict != Verdict::Provisional && newest.is_some_and(|it| !cancels_earlier(&it));
     Ok(Inspected {
         sum: if verdict == Verdict::Provisional { Some(sum_of(&data)) } else { ledger.right_sum(gfid, piece)? },

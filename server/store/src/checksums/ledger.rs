@@ -67,6 +67,8 @@ pub struct Ledger {
     pub epochs: Epochs,
     /// The pieces that were found unconfirmed or provisional. After a restart, the background work finds them again.
     pub unconfirmed: Marks,
+    /// The pieces that were in doubt and not served at any time since the start. A repair may have undone writes to them.
+    pub disputed: Marks,
     /// See `Checksums::waive_absent`.
     pub waived: BTreeSet<Gfid>,
     journal: Journal,
@@ -99,6 +101,7 @@ impl Ledger {
             candidates: Candidates::default(),
             epochs: Epochs::default(),
             unconfirmed: Marks::default(),
+            disputed: Marks::default(),
             waived: BTreeSet::new(),
             journal: Journal::new(dir.clone())?,
             deleted: BTreeMap::new(),

@@ -5,6 +5,7 @@
 //! | `edits`, `verify` | update the checksums with each change, and compare them with each read |
 //! | `doubts`, `candidates` | judge the pieces that a crash may have changed |
 //! | `exchange` | passes such pieces, and damaged ones, between replicas |
+//! | `retries` | checks that a retried write has outlasted their repair |
 //! | `bad_blocks` | lets a change pass a block that the disk cannot read |
 //! | `patches`, `proofs` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
@@ -37,6 +38,7 @@ mod pieces;
 mod proofs;
 pub mod received;
 mod recent;
+mod retries;
 mod rows;
 pub mod samples;
 mod sums;
@@ -65,6 +67,7 @@ pub use patches::{Patch, ResentWrite};
 use pieces::ALL;
 pub use pieces::{PIECE_BYTES, Sum, bytes_of, pieces_of, sum_of};
 use proofs::ProvenCopies;
+pub use retries::Fate;
 use rustix::fs::{AtFlags, OFlags};
 use std::collections::BTreeSet;
 use std::ops::Range;

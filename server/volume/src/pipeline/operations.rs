@@ -5,6 +5,7 @@ use crate::data::ranges::Span;
 use crate::data::{disks, file_io, fsync, mirror_queries, ranges, truncation};
 use crate::namespace::{attrs, file_handles, inheritance, link, listing, lookup, make, remove, rename};
 use crate::quotas::surveys;
+use crate::replication::retried_writes;
 use crate::request::{Ask, Outcome, Progress, Ran, Request, from_reply, running, with_others};
 use crate::sessions::{locks, writeback};
 use crate::stripes::route;
@@ -60,6 +61,7 @@ pub fn execute(volume: &Volume, ask: Ask, fop: Fop) -> Progress {
 pub fn repeat(request: &Request, fop: Fop, result: StoredResult) -> Progress {
     let (volume, number) = (request.volume.clone(), request.number());
     running::start(&request.volume, request.ask().asker, async move {
+        retried_writes::check(&volume, &fop, &result).await?;
         inheritance::answer_again(&volume, &fop, number, &result).await
     })
 }

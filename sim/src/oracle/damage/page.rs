@@ -255,6 +255,11 @@ impl Page {
     pub fn may_refuse_write(&self, start: Duration) -> bool {
         self.may_refuse_read(start) && (self.was_unreadable || !self.crashes.is_empty())
     }
+
+    /// Whether the retry of the last write may fail with EIO, because a node has crashed during it and had damage in the page.
+    pub fn may_refuse_retry(&self) -> bool {
+        self.damaged_nodes.iter().any(|node| self.crashes.contains(&(*node, self.begun)))
+    }
 }
 
 impl fmt::Display for Page {

@@ -1,7 +1,7 @@
 //! Damage together with a crash: it never becomes good data, and never replaces a good copy.
 
 use super::{Brick, FILE, REGION_BYTES, REGIONS, SET, nth};
-use crate::checksums::{Checkpoint, DAMAGED, Epochs, Verdict};
+use crate::checksums::{Checkpoint, DAMAGED, Epochs, Fate, Verdict};
 use crate::files::FileStore as _;
 use crate::sim::disk::content::Corruption::BadSector;
 use crate::{BrickStore as _, fs};
@@ -295,4 +295,20 @@ fn a_piece_that_is_dropped_from_the_list_during_a_pass_keeps_its_newest_candidat
     brick.checksums().make_room_to_settle(&FILE, 0..1 << 30);
     brick.sync();
     assert_eq!(brick.checksums().known_sum(&FILE, 0), Some(crate::checksums::sum_of(&[2; 4096])));
+}
+
+#[test]
+fn no_heal_undoes_a_write_whose_retry_has_succeeded() {
+    for is_retried in [false, true] {
+        let (mut primary, mut absent) = (replica(0), replica(1));
+        primary.write(FILE, REGIONS[0], b"new").unwrap();
+        primary.restart();
+        let mut primary = primary.in_epoch(1);
+        if is_retried {
+            assert_eq!(primary.checksums().fate_of_write(&FILE, REGIONS[0], b"new"), Ok(Fate::Kept));
+        }
+        primary.rot(REGIONS[0] + 50);
+        absent.heal_from(&mut primary).unwrap();
+        assert_eq!(absent.verdict(REGIONS[0]), if is_retried { Verdict::Damaged } else { Verdict::Provisional });
+    }
 }
