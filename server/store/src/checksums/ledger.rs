@@ -114,9 +114,11 @@ impl Ledger {
         })
     }
 
-    /// A new ledger in an empty directory.
-    pub fn create(dir: Directory) -> Result<Ledger, Errno> {
+    /// A new ledger in an empty directory. With `may_doubt` its first header says that changes are logged. Otherwise a crash
+    /// would make it look like that of an older release, whose log has a gap.
+    pub fn create(dir: Directory, may_doubt: bool) -> Result<Ledger, Errno> {
         let mut ledger = Ledger::new(Header::new(dir), BTreeSet::new())?;
+        (ledger.header.state.doubts.is_on, ledger.header.state.is_extended) = (may_doubt, may_doubt);
         ledger.walk_from(Some(Position::START));
         ledger.journal.trim()?;
         ledger.activate()?;

@@ -133,8 +133,9 @@ impl Checksums {
         self.delete_ledger()?;
         let dot = self.0.dot.clone();
         fs::mkdirat(&dot, LEDGER, rustix::fs::Mode::RWXU).map_err(errno)?;
+        let may_doubt = self.lock().may_doubt;
         // Files may change meanwhile, because a ledger without rows says nothing about them.
-        let mut ledger = Ledger::create(Directory { id: fs::random(&dot) as u64, dot })?;
+        let mut ledger = Ledger::create(Directory { id: fs::random(&dot) as u64, dot }, may_doubt)?;
         let mut slot = self.lock();
         if matches!(slot.mode, Mode::Off) {
             ledger.header.state.marks = std::mem::take(&mut slot.kept);

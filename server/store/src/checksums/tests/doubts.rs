@@ -312,3 +312,25 @@ fn no_heal_undoes_a_write_whose_retry_has_succeeded() {
         assert_eq!(absent.verdict(REGIONS[0]), if is_retried { Verdict::Damaged } else { Verdict::Provisional });
     }
 }
+
+#[test]
+fn a_new_brick_that_crashed_while_it_was_empty_passes_on_the_checksum_of_a_piece_in_doubt() {
+    let (mut source, mut returning, mut new) = (replica(0), replica(1), Brick::new(2));
+    new.checksums().turn_on().unwrap();
+    for _ in 0..2 {
+        new.restart();
+        assert_eq!(new.checksums().run(|ledger| ledger.header.save()), Ok(Some(())));
+    }
+    new.checksums().set_epochs(Some(Epochs::default()));
+    for brick in [&mut source, &mut returning] {
+        brick.write(FILE, 0, b"new").unwrap();
+        brick.fsync();
+    }
+    source.lose_power(|_| 0);
+    let mut source = source.in_epoch(2);
+    source.rot(50);
+    new.create(FILE).and_then(|()| new.heal_from(&mut source)).unwrap();
+    returning.heal_from(&mut new).unwrap();
+    // Without a vote of this copy, the repair would accept the rot.
+    assert_eq!(returning.verdict(0), Verdict::Provisional);
+}
