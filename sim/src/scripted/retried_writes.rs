@@ -133,3 +133,38 @@ fn the_retry_of_a_write_fails_if_a_repair_undoes_it() {
         }
     }
 }
+
+/// After a repair of the first piece, client 1 writes to it and loses the reply. Returns the result of the retry.
+fn retry_after_repair(switches_over: bool, meanwhile: impl FnOnce(&Stage, ObjectRef)) -> Option<Errno> {
+    play(checksummed(2), |stage| {
+        let (file, first) = crash_during_write(stage);
+        corrupt(stage, 0, file, 50, FlippedByte);
+        stage.boot(0);
+        stage.until(|| stage.in_sync(0) == [0]);
+        stage.boot(1);
+        stage.until(|| stage.in_sync(0).len() == 2);
+        assert!(stage.read(file) == GOOD);
+        stage.reconnect();
+        assert_eq!(stage.errno(&first), Some(Errno::EIO));
+
+        let reply =
+            stage.hold(|it| it.to == Host::Client(1) && matches!(it.body, Body::Reply(fop, _) if fop.is_mutation()));
+        let second = stage.begin(1, write_sync(file, 0, b"newer"));
+        stage.until_caught(reply);
+        stage.partition(&[Host::Client(1)]);
+        stage.discard(reply);
+        if switches_over {
+            stage.promote(0, 1);
+            stage.rest();
+        }
+        meanwhile(stage, file);
+        stage.reconnect();
+        stage.errno(&second)
+    })
+}
+
+#[test]
+fn the_retry_of_a_write_that_followed_the_repair_succeeds() {
+    assert_eq!(retry_after_repair(false, |stage, file| _ = stage.run(write(file, 0, b"other"))), None);
+    assert_eq!(retry_after_repair(true, |stage, file| corrupt(stage, 1, file, 50, FlippedByte)), None);
+}

@@ -43,7 +43,8 @@ impl Checksums {
                 // A patch gives its bytes to whichever copy the repair takes.
                 let patch = self.patch(gfid, start, &content);
                 if patch.as_ref().and_then(|patch| patch.written(start, range.clone(), &content)) != written {
-                    return Ok(Fate::AwaitsRepair);
+                    // The repair needs a mark.
+                    return self.verify(gfid, from..to).map(|_| Fate::AwaitsRepair);
                 }
             } else if is_disputed && content.get((from - start) as usize..(to - start) as usize) != written {
                 return Ok(Fate::Undone);

@@ -59,10 +59,10 @@ pub fn execute(volume: &Volume, ask: Ask, fop: Fop) -> Progress {
 
 /// Answers a request that has run before from its stored result.
 pub fn repeat(request: &Request, fop: Fop, result: StoredResult) -> Progress {
-    let (volume, number) = (request.volume.clone(), request.number());
-    running::start(&request.volume, request.ask().asker, async move {
-        retried_writes::check(&volume, &fop, &result).await?;
-        inheritance::answer_again(&volume, &fop, number, &result).await
+    let (volume, asker) = (request.volume.clone(), request.ask().asker);
+    running::start(&request.volume, asker, async move {
+        retried_writes::check(&volume, asker, &fop, &result).await?;
+        inheritance::answer_again(&volume, &fop, asker.request, &result).await
     })
 }
 
