@@ -170,7 +170,11 @@ impl SetView<'_> {
                 (false, false) => "; deleted files keep their space until their snapshots are deleted too",
                 (false, true) => "",
             };
-            faults.push(Fault::new(Cause::Full, format!("full, so writes to its set fail with ENOSPC{hint}")));
+            let effect = match self.set.in_sync.contains(&member.brick) {
+                true => "writes to its set fail with ENOSPC",
+                false => "it may lack the space to catch up",
+            };
+            faults.push(Fault::new(Cause::Full, format!("full, so {effect}{hint}")));
         }
         if !status.damage.is_empty() {
             faults.push(Fault::new(Cause::Damaged, format!("objects with damaged metadata: {}", status.damage.len())));

@@ -82,3 +82,17 @@ fn faults_from_older_and_newer_releases_count() {
     brick(&mut observed, 1).faults = serde_json::from_str(r#"[{"cause":"new","message":"x"}]"#).unwrap();
     assert_eq!(found(&observed), [(Cause::Other, Impact::Unavailable), (Cause::Other, Impact::Degraded)]);
 }
+
+#[test]
+fn only_a_full_brick_that_is_in_sync_is_said_to_fail_writes() {
+    for is_in_sync in [true, false] {
+        let mut observed = healthy(2);
+        let set = &mut std::sync::Arc::make_mut(&mut observed.volumes[0].state).map.sets[0];
+        set.in_sync.retain(|brick| is_in_sync || *brick != BrickId([2; 16]));
+        brick(&mut observed, 2).is_full = true;
+        let verdict = judge(&observed);
+        let health = verdict.cluster();
+        let full = health.problems().iter().find(|problem| problem.cause == Cause::Full).unwrap();
+        assert_eq!(full.message.contains("fail with ENOSPC"), is_in_sync, "{}", full.message);
+    }
+}
