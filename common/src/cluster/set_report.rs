@@ -116,7 +116,8 @@ impl SetReport {
         let well: Vec<&String> = self.in_sync.iter().filter(|name| !is_held(name.as_str())).collect();
         let from = match well[..] {
             _ if self.held.is_empty() => return,
-            [] => "NODE:/PATH",
+            // A working brick would have taken over from a held primary.
+            _ if is_held(&self.primary) => "NODE:/PATH",
             [one] => one.as_str(),
             // Refused as long as two are well: the set needs fewer bricks, or another one.
             _ => return,

@@ -4,14 +4,17 @@ use crate::manager::brick_path::parse_brick;
 use crate::manager::node::now_ms;
 use crate::manager::{CommandId, Manager, spares};
 use anyhow::{Context as _, anyhow, bail};
-use brickfs_common::cluster::command::{ChangeSet, Command, Refusal, SetAt};
+use brickfs_common::cluster::command::{ChangeSet, Command, Refusal, SetAt, apply};
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
+use brickfs_common::ids::NodeId;
 use brickfs_common::membership::replica_count::good_members;
+use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::spares::brick_name;
 use brickfs_common::spares::former::Role;
 use brickfs_common::volume_spec::shorten;
+use std::collections::BTreeSet;
 
 /// What was asked for.
 #[derive(Debug)]
@@ -29,7 +32,9 @@ pub struct ResetOrder<'a> {
 /// Resets a set in the epoch that it is in now. A repetition under the same id is answered as the first time.
 pub(super) fn run(manager: &Manager, id: CommandId, order: &ResetOrder<'_>) -> anyhow::Result<()> {
     let state = manager.state()?;
-    let command = plan_reset(&state, order)?;
+    let holds = plan_holds(manager, &state, order)?;
+    let planned = holds.last().map_or(&*state, |(_, after)| after);
+    let command = plan_reset(planned, order)?;
     let from = parse_brick(order.from)?;
     if !manager.unreachable_among(state.node_by_name(&from.node))?.is_empty() {
         bail!(
@@ -40,17 +45,49 @@ pub(super) fn run(manager: &Manager, id: CommandId, order: &ResetOrder<'_>) -> a
     if let Some(former) = state.volumes.get(order.volume).and_then(|volume| spares::find_former(volume, &from)) {
         spares::check_former(manager, former).with_context(|| format!("the set cannot continue from {from}"))?;
     }
-    manager.command(id, command).map_err(|error| {
+    // A command that is refused must change nothing.
+    if !holds.is_empty() {
+        apply(planned, &command).map_err(|refusal| anyhow!(with_names(&state, refusal.to_string())))?;
+    }
+    let mut commands = holds.into_iter().map(|(hold, _)| (rand::random(), hold)).chain([(id, command)]);
+    commands.try_for_each(|(id, command)| manager.command(id, command)).map_err(|error| {
         let line = format!("{error:#}");
         anyhow!(with_names(&state, line))
     })
 }
 
+/// The commands that declare the remaining in-sync bricks lost if none of their nodes answers, each with the state after it.
+///
+/// While the primary is lost, the leader leaves the others in sync, because any of them may return first. Only an operator
+/// can say that they will not.
+fn plan_holds(
+    manager: &Manager,
+    state: &ClusterState,
+    order: &ResetOrder<'_>,
+) -> anyhow::Result<Vec<(Command, ClusterState)>> {
+    let mut holds: Vec<(Command, ClusterState)> = Vec::new();
+    let set = find_set(state, order)?;
+    let nodes: BTreeSet<NodeId> = good_members(set).map(|member| member.node).collect();
+    if !set.held.contains_key(&set.primary) || manager.unreachable_among(nodes.clone())? != nodes {
+        return Ok(holds);
+    }
+    for member in good_members(set) {
+        let before = holds.last().map_or(state, |(_, after)| after);
+        let change = SetChange::RemoveMember { brick: member.brick, reason: LeaveReason::Lost, successor: None };
+        let hold = change_set(before, order, change)?;
+        holds.push((hold.clone(), apply(before, &hold)?));
+    }
+    Ok(holds)
+}
+
+fn change_set(state: &ClusterState, order: &ResetOrder<'_>, change: SetChange) -> anyhow::Result<Command> {
+    let set = find_set(state, order)?;
+    let at = SetAt { volume: find_volume(state, order)?.map.id, set: set.id, epoch: set.epoch };
+    Ok(Command::ChangeSet(ChangeSet { set: at, change, now_ms: now_ms() }))
+}
+
 fn plan_reset(state: &ClusterState, order: &ResetOrder<'_>) -> anyhow::Result<Command> {
-    let Some(volume) = state.volumes.get(order.volume) else {
-        bail!(Refusal::NoSuchVolume(shorten(order.volume)));
-    };
-    let set = find_set(volume, order)?;
+    let (volume, set) = (find_volume(state, order)?, find_set(state, order)?);
     if set.is_retired() {
         bail!("set {} has been removed from volume '{}'", order.set, order.volume);
     }
@@ -66,13 +103,15 @@ fn plan_reset(state: &ClusterState, order: &ResetOrder<'_>) -> anyhow::Result<Co
     let Some(from) = found.map(|member| member.brick).or(former.map(|former| former.member.brick)) else {
         bail!("brick {brick} is not in set {} of volume '{}', which has {}", order.set, order.volume, names(set));
     };
-    let at = SetAt { volume: volume.map.id, set: set.id, epoch: set.epoch };
-    let change = SetChange::ResetSet { from, accept_loss: order.accept_loss, last_acked_ms: None };
-    Ok(Command::ChangeSet(ChangeSet { set: at, change, now_ms: now_ms() }))
+    change_set(state, order, SetChange::ResetSet { from, accept_loss: order.accept_loss, last_acked_ms: None })
 }
 
-fn find_set<'a>(volume: &'a VolumeState, order: &ResetOrder<'_>) -> anyhow::Result<&'a SetMap> {
-    let sets = &volume.map.sets;
+fn find_volume<'a>(state: &'a ClusterState, order: &ResetOrder<'_>) -> anyhow::Result<&'a VolumeState> {
+    Ok(state.volumes.get(order.volume).ok_or_else(|| Refusal::NoSuchVolume(shorten(order.volume)))?)
+}
+
+fn find_set<'a>(state: &'a ClusterState, order: &ResetOrder<'_>) -> anyhow::Result<&'a SetMap> {
+    let sets = &find_volume(state, order)?.map.sets;
     let last = sets.len().saturating_sub(1);
     let found = sets.get(usize::from(order.set));
     found.ok_or_else(|| anyhow!("volume '{}' has no set {}: its sets are 0 to {last}", order.volume, order.set))
@@ -93,9 +132,9 @@ pub(super) fn with_names(state: &ClusterState, line: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickfs_common::cluster::command::{CreateVolume, NewBrick, apply};
+    use brickfs_common::cluster::command::{CreateVolume, NewBrick};
     use brickfs_common::cluster::state::NodeState;
-    use brickfs_common::ids::{BrickId, ClusterId, NodeId, VolumeId};
+    use brickfs_common::ids::{BrickId, ClusterId, VolumeId};
 
     fn state() -> ClusterState {
         let (a, b) = (NodeId([1; 16]), NodeId([2; 16]));

@@ -352,6 +352,37 @@ fn a_set_whose_last_member_is_lost_waits_and_an_operator_gives_it_up() {
     });
 }
 
+#[test] // R4, PROTOCOL 23
+fn an_operator_gives_up_two_in_sync_bricks_that_were_lost_at_the_same_moment() {
+    case(NEEDS, |case| {
+        let mut sets = Sets::cluster(case, 5)?;
+        let leader = sets.nodes.leader()?;
+        let on: Vec<usize> = sets.nodes.numbers().filter(|number| *number != leader).take(3).collect();
+        sets.make(3, &on)?;
+        let (from, before) = (sets.brick(on[2], 2), sets.sets(leader)?);
+        sets.nodes.kill(on[2])?;
+        wait_left(&sets, on[2], leader, &before)?;
+        // Without a majority, the cluster notices neither loss before the other.
+        sets.nodes.kill(on[0]).and_then(|()| sets.nodes.kill(on[1]))?;
+        sets.nodes.start(on[2])?;
+        eventually_ok("the status names no dead brick for the reset", SEEN_WITHIN, || {
+            let report = sets.reports(leader)?.remove(0);
+            ensure!(report["to_do"].as_str().is_some_and(|it| it.contains("--from NODE:/PATH")), "{report}");
+            Ok(())
+        })?;
+        let reset = |more: &[&str]| {
+            sets.nodes.brickctl(leader, &[&["volume", "reset-set", VOLUME, "0", "--from", &from], more].concat())
+        };
+        let before = sets.sets(leader)?;
+        reset(&[])?.refused(1)?;
+        ensure!(sets.sets(leader)? == before, "a refused reset has changed the set");
+        reset(&["--accept-loss"])?.ok()?;
+        let report = sets.reports(leader)?.remove(0);
+        ensure!(report["primary"] == from.as_str() && report["last_reset"]["from"] == from.as_str(), "{report}");
+        Ok(())
+    });
+}
+
 #[test]
 fn who_is_left_without_a_majority_says_what_stands_still_and_what_to_do() {
     case(NEEDS, |case| {
