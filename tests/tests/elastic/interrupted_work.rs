@@ -1,6 +1,6 @@
 //! Comparisons, replacements and reports of damage survive a restart of their node.
 
-use crate::long_comparisons::{MIB, fill, primary, rot, run_halfway, run_in, start};
+use crate::long_comparisons::{CHECK_IMAGE, IMAGE, LAST_MIB, fill, primary, rot, run_halfway, run_in, start};
 use crate::pool::{PATIENCE, Pool};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::{Case, case};
@@ -13,7 +13,6 @@ use brickfs_tests::run::{program, run};
 use brickfs_tests::scrub::wait_without_ledger;
 use std::process::Command;
 
-const IMAGE: &str = "yes | dd of=image bs=1M count=256 iflag=fullblock status=none";
 const POSITION: &str = "job-comparison";
 
 /// Without checksums, every comparison reads the data, and nothing else repairs it.
@@ -40,14 +39,14 @@ fn heal_full_continues_after_its_node_is_killed_and_breaks_ties_as_before() {
         let mut pool = start_without_checksums(case, 2, IMAGE)?;
         pool.volume("set", &["min-in-sync", "1"])?.ok()?;
         ensure!(primary(&pool)? == 0);
-        rot(&pool, 1, 255 * MIB)?;
+        rot(&pool, 1, LAST_MIB)?;
         let args = ["heal", VOLUME, "full"];
         let heal = run_halfway(&pool, &args, POSITION, |mut it| std::thread::spawn(move || run(&mut it)))?;
         pool.nodes.kill(1)?;
         eventually("the other brick is the primary", PATIENCE, || primary(&pool).is_ok_and(|it| it == 1))?;
         start_at_full_speed(&mut pool, 1)?;
         heal.join().ok().context("the heal panicked")??.ok()?;
-        (0..2).try_for_each(|member| run_in(&pool.path(0, member), "yes | head -c 256M | cmp - image"))
+        (0..2).try_for_each(|member| run_in(&pool.path(0, member), CHECK_IMAGE))
     });
 }
 
@@ -55,7 +54,7 @@ fn heal_full_continues_after_its_node_is_killed_and_breaks_ties_as_before() {
 fn a_check_whose_client_died_with_its_node_still_reports_its_result() {
     case(MOUNT, |case| {
         let mut pool = start_without_checksums(case, 2, IMAGE)?;
-        rot(&pool, 1, 255 * MIB)?;
+        rot(&pool, 1, LAST_MIB)?;
         let mut check = run_halfway(&pool, &["heal", VOLUME, "check"], POSITION, |mut it| it.spawn())??;
         check.kill()?;
         check.wait()?;
@@ -70,7 +69,7 @@ fn a_heal_from_a_named_brick_overwrites_nothing_after_its_client_and_its_node_we
     case(MOUNT, |case| {
         let mut pool = start_without_checksums(case, 2, IMAGE)?;
         pool.volume("set", &["min-in-sync", "1"])?.ok()?;
-        rot(&pool, 0, 255 * MIB)?;
+        rot(&pool, 0, LAST_MIB)?;
         let wrong = brick_on(1, &pool.path(0, 0));
         let mut heal = run_halfway(&pool, &["heal", VOLUME, "full", "--from", &wrong], POSITION, |mut it| it.spawn())??;
         heal.kill()?;
@@ -79,7 +78,7 @@ fn a_heal_from_a_named_brick_overwrites_nothing_after_its_client_and_its_node_we
         start_at_full_speed(&mut pool, 1)?;
         let has_finished = || pool.nodes.log(1).contains("the interrupted comparison has finished");
         eventually("the comparison has finished", 2 * PATIENCE, has_finished)?;
-        run_in(&pool.path(0, 1), "yes | head -c 256M | cmp - image")?;
+        run_in(&pool.path(0, 1), CHECK_IMAGE)?;
         ensure!(has_problem(&pool, "replicas-differ")?);
         Ok(())
     });
@@ -89,7 +88,7 @@ fn a_heal_from_a_named_brick_overwrites_nothing_after_its_client_and_its_node_we
 fn a_check_of_a_set_that_is_known_to_differ_continues_at_its_position() {
     case(MOUNT, |case| {
         let mut pool = start_without_checksums(case, 2, IMAGE)?;
-        rot(&pool, 1, 255 * MIB)?;
+        rot(&pool, 1, LAST_MIB)?;
         ensure!(pool.volume("heal", &["check"])?.code == Some(3));
         let args = ["heal", VOLUME, "check"];
         let check = run_halfway(&pool, &args, POSITION, |mut it| std::thread::spawn(move || run(&mut it)))?;
@@ -98,7 +97,7 @@ fn a_check_of_a_set_that_is_known_to_differ_continues_at_its_position() {
         rot(&pool, 1, 9)?;
         start_at_full_speed(&mut pool, 1)?;
         let ran = check.join().ok().context("the check panicked")??;
-        ensure!(ran.stdout.contains(&format!("/image: data at {}", 255 * MIB)), "{ran:?}");
+        ensure!(ran.stdout.contains(&format!("/image: data at {}", LAST_MIB)), "{ran:?}");
         Ok(())
     });
 }

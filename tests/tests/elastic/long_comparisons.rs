@@ -12,7 +12,12 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::Command;
 
-pub const MIB: u64 = 1 << 20;
+const MIB: u64 = 1 << 20;
+/// Makes the file for `run_halfway`. A comparison saves its first position after 3 s, and must not end soon afterwards. With
+/// a budget of 1%, a fast machine compares about 75 MiB/s.
+pub const IMAGE: &str = "yes | dd of=image bs=1M count=640 iflag=fullblock status=none";
+pub const CHECK_IMAGE: &str = "yes | head -c 640M | cmp - image";
+pub const LAST_MIB: u64 = 639 * MIB;
 
 pub fn run_in(dir: &Path, script: &str) -> anyhow::Result<()> {
     shell(&format!("set -e; cd \"$1\"; {script}"), &[&dir])?.ok().map(drop)
@@ -110,7 +115,7 @@ pub fn run_halfway<T>(pool: &Pool, args: &[&str], file: &str, start: impl FnOnce
 #[test]
 fn an_interrupted_reset_does_not_skip_a_difference_that_was_found_meanwhile() {
     case(MOUNT, |case| {
-        let mut pool = start(case, 2, "yes | dd of=image bs=1M count=256 iflag=fullblock status=none")?;
+        let mut pool = start(case, 2, IMAGE)?;
         let brick = &pool.bricks(0)[0];
         let (args, file) = (["reset-brick", VOLUME, brick, "--force"], "job-comparison-change-of-replicas");
         let mut reset = run_halfway(&pool, &args, file, |mut it| it.spawn())??;
@@ -131,8 +136,8 @@ fn an_interrupted_reset_does_not_skip_a_difference_that_was_found_meanwhile() {
 #[test]
 fn a_check_continues_within_a_file_after_its_node_is_killed_and_the_next_one_starts_anew() {
     case(MOUNT, |case| {
-        let mut pool = start(case, 2, "yes | dd of=image bs=1M count=256 iflag=fullblock status=none")?;
-        rot(&pool, 1, 255 * MIB)?;
+        let mut pool = start(case, 2, IMAGE)?;
+        rot(&pool, 1, LAST_MIB)?;
         let check = run_halfway(&pool, &["heal", VOLUME, "check"], "job-comparison", |mut it| {
             std::thread::spawn(move || run(&mut it))
         })?;
@@ -141,7 +146,7 @@ fn a_check_continues_within_a_file_after_its_node_is_killed_and_the_next_one_sta
         pool.nodes.start(1)?;
         pool.volume("set", &["job-budget", "100%"])?.ok()?;
         let ran = check.join().ok().context("the check panicked")??;
-        ensure!(ran.stdout.contains(&format!("/image: data at {}", 255 * MIB)), "{ran:?}");
+        ensure!(ran.stdout.contains(&format!("/image: data at {}", LAST_MIB)), "{ran:?}");
         let ran = pool.volume("heal", &["check"])?;
         ensure!(ran.stdout.contains("/image: data at 0"), "{ran:?}");
         Ok(())
@@ -151,8 +156,8 @@ fn a_check_continues_within_a_file_after_its_node_is_killed_and_the_next_one_sta
 #[test]
 fn a_check_does_not_call_a_replica_identical_that_was_dropped_meanwhile() {
     case(MOUNT, |case| {
-        let mut pool = start(case, 2, "yes | dd of=image bs=1M count=256 iflag=fullblock status=none")?;
-        rot(&pool, 1, 255 * MIB)?;
+        let mut pool = start(case, 2, IMAGE)?;
+        rot(&pool, 1, LAST_MIB)?;
         let mount = pool.mount("writer")?;
         let check = run_halfway(&pool, &["heal", VOLUME, "check"], "job-comparison", |mut it| {
             std::thread::spawn(move || run(&mut it))
