@@ -101,6 +101,9 @@ fn copies_that_are_wrong_in_different_places_are_healed_from_the_third() {
         is_read_and_healed(&copies, &path, &primary, &content)?;
         // Two primaries have each started a restore, and the second may still heal a replica again.
         eventually_ok("both restores have ended", WITHIN, || copies.heal(1, "check", 0))?;
+        // A heal takes three epochs. Restores that fought over the primary would take ten in each second.
+        let epoch = copies.status(1)?["sets"][0]["epoch"].as_u64().context("no epoch")?;
+        ensure!(epoch < 30, "the set has reached epoch {epoch}");
         mount.unmount()
     });
 }

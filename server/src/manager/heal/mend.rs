@@ -6,6 +6,7 @@
 
 use super::SetNow;
 use super::compare::{Comparing, States};
+use super::turns::Turn;
 use anyhow::{Context as _, bail};
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_replication::compare::Mending;
@@ -247,6 +248,7 @@ impl Comparing {
     /// Makes `source` the primary and gives it the order. Returns the epoch before the order, and the answer.
     fn ask_to_mend(&self, source: BrickId, order: &Question) -> anyhow::Result<(u64, Mending)> {
         let begun = Instant::now();
+        let mut turn = Turn::begin(begun);
         loop {
             let now = self.now()?;
             if !now.set.in_sync.contains(&source) || begun.elapsed() > PATIENCE {
@@ -259,7 +261,9 @@ impl Comparing {
             let has_taken_over =
                 || matches!(self.asker.ask(&now, source, Question::Exactly(Vec::new())), Ok(Answer::Exactly(Some(_))));
             if now.set.primary != source {
-                self.asker.promote(&now, source)?;
+                if turn.take(Instant::now(), now.set.epoch, !now.set.catching_up.is_empty()) {
+                    self.asker.promote(&now, source)?;
+                }
             } else if has_taken_over()
                 && let Ok(Answer::Mending(mending)) = self.asker.ask(&now, source, order.clone())
                 && mending != Mending::NotPrimary

@@ -12,6 +12,7 @@
 //! position.rs which bricks were compared how far, across interruptions
 //! session.rs  steps, within the budgets of the bricks
 //! mend.rs     what differs is healed
+//! turns.rs    several comparisons take turns with the primary
 //! restore.rs  comparisons that no operator has asked for: of the scrub, of reads, and after conflicts
 //! lost_names.rs the comparison after a mount or a restore
 //! precheck.rs the comparison before a command gives up a replica
@@ -31,6 +32,7 @@ mod publish;
 pub mod restore;
 pub(super) mod resume;
 mod session;
+mod turns;
 
 use crate::brick::host::Host;
 use crate::brick::host::closed::answer_any;
