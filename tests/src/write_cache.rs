@@ -42,6 +42,8 @@ struct State {
     is_off: bool,
     /// After so many more flushes, the next one hangs until the power is cut.
     flushes_left: Option<usize>,
+    /// After so many more bytes, the next write hangs in the same way.
+    bytes_left: Option<usize>,
     is_hanging: bool,
     /// The offset that cannot be read, and the error code.
     bad_sector: Option<(u64, i32)>,
@@ -65,12 +67,17 @@ impl WriteCache {
         self.0.state().flushes_left = Some(flushes);
     }
 
+    /// Lets so many bytes be written. The next write hangs until the power is cut.
+    pub fn hang_after_bytes(&self, bytes: usize) {
+        self.0.state().bytes_left = Some(bytes);
+    }
+
     /// Fails the reads that include this byte with an error code, until it is written.
     pub fn break_sector(&self, offset: u64, code: i32) {
         self.0.state().bad_sector = Some((offset, code));
     }
 
-    /// Whether that flush has arrived.
+    /// Whether the flush or write that hangs has arrived.
     pub fn is_hanging(&self) -> bool {
         self.0.state().is_hanging
     }
@@ -158,6 +165,7 @@ impl Disk {
             }
             WRITE => {
                 let ((offset, old), data) = (read()?, &request[40..]);
+                self.admit(data.len());
                 self.state().bad_sector.take_if(|(at, _)| (offset..offset + data.len() as u64).contains(at));
                 self.state().replaced.push((offset, old));
                 self.image.write_all_at(data, offset).map(|()| words(2, &[(0, data.len() as u32)]))
@@ -170,14 +178,24 @@ impl Disk {
         }
     }
 
+    fn admit(&self, bytes: usize) {
+        let mut state = self.state();
+        match state.bytes_left {
+            Some(left) if left < bytes => self.hang(state),
+            left => state.bytes_left = left.map(|left| left - bytes),
+        }
+    }
+
+    fn hang(&self, mut state: MutexGuard<'_, State>) {
+        state.is_hanging = true;
+        drop(self.is_off.wait_while(state, |state| !state.is_off));
+    }
+
     fn flush(&self) {
         let mut state = self.state();
         match state.flushes_left {
             _ if state.is_off => {}
-            Some(0) => {
-                state.is_hanging = true;
-                drop(self.is_off.wait_while(state, |state| !state.is_off));
-            }
+            Some(0) => self.hang(state),
             left => (state.flushes_left, state.replaced) = (left.map(|left| left - 1), Vec::new()),
         }
     }

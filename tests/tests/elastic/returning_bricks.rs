@@ -67,19 +67,21 @@ impl Site {
 /// The old disk drops out and returns during the refill, and then the source dies.
 fn return_during_refill(case: &Case, begin_refill: fn(&Site) -> anyhow::Result<()>) -> anyhow::Result<()> {
     let dir = case.in_memory()?;
-    let (disk, new) = (LoopFs::make(&dir, "disk-1", Kind::Xfs, 300)?, LoopFs::make(&dir, "new", Kind::Xfs, 300)?);
-    let mut site = Site::start(&dir)?;
+    let disk = LoopFs::make(&dir, "disk-1", Kind::Xfs, 300)?;
+    let (_new, cache) = LoopFs::make_with_cache(&dir, "new", Kind::Xfs, 300)?;
+    // The cache is dropped before the nodes, which cannot end while their disk hangs.
+    let (mut site, cache) = (Site::start(&dir)?, cache);
     let mount = site.volume.mount_with(3, "before", &[])?;
     make_files(mount.path(), "files", 200, 100_000)?;
     let files = Tree::of(&mount.path().join("files"), Detail::Everything)?;
     mount.unmount()?;
     site.run(&["volume", "sync", VOLUME])?;
-    site.run(&["volume", "set", VOLUME, "job-budget", "1%"])?;
+    // The new disk takes half of the files, so the refill cannot end, however long the old brick takes to return.
+    cache.hang_after_bytes(10_000_000);
     disk.lose_power()?;
     site.wait_in_sync(&site.old(), false)?;
     begin_refill(&site)?;
-    // The refill is slow. This keeps it from ending, however long the old brick takes to return.
-    let _frozen = new.freeze()?;
+    eventually("the refill has reached the limit", PATIENCE, || cache.is_hanging())?;
     eventually_ok("brickd has released the disk", PATIENCE, || disk.mount_again())?;
     site.wait_in_sync(&site.old(), true)?;
     site.volume.nodes.kill(2)?;
@@ -90,7 +92,7 @@ fn return_during_refill(case: &Case, begin_refill: fn(&Site) -> anyhow::Result<(
 
 #[test]
 fn the_old_brick_returns_while_a_spare_on_its_node_is_filled() {
-    case(&[LOOP_MOUNT, HANGING_DISK].concat(), |case| {
+    case(LOOP_MOUNT, |case| {
         return_during_refill(case, |site| {
             site.run(&["spare", "add", &site.new, "--force"])?;
             site.run(&["volume", "set", VOLUME, "spare-after", "1s"])?;
@@ -106,7 +108,7 @@ fn the_old_brick_returns_while_a_spare_on_its_node_is_filled() {
 
 #[test]
 fn the_old_brick_returns_while_replace_brick_fills_another_on_its_node() {
-    case(&[LOOP_MOUNT, HANGING_DISK].concat(), |case| return_during_refill(case, Site::begin_replacement));
+    case(LOOP_MOUNT, |case| return_during_refill(case, Site::begin_replacement));
 }
 
 /// A child that has locked one file, and has deleted another one that it keeps open.
