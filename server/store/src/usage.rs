@@ -256,13 +256,18 @@ impl UsageLedger {
         self.unmapped.get(gfid).copied().unwrap_or(Footprint::complete(bytes))
     }
 
-    /// An object is about to change.
-    pub fn note_before(&mut self, gfid: Gfid, measure: Option<Measure>) {
-        let bytes = |it: Measure| match self.is_counted(&gfid) {
-            true => self.sparse.get(&gfid).copied().unwrap_or(it.rounded_size()),
+    /// What an object counts that has not changed since it was settled.
+    pub fn charge(&self, gfid: &Gfid, measure: Option<Measure>) -> Option<(Project, Usage)> {
+        let bytes = |it: Measure| match self.is_counted(gfid) {
+            true => self.sparse.get(gfid).copied().unwrap_or(it.rounded_size()),
             false => it.estimate().bytes,
         };
-        let before = measure.map(|it| (it.project, Usage { bytes: bytes(it), inodes: it.inodes }));
+        measure.map(|it| (it.project, Usage { bytes: bytes(it), inodes: it.inodes }))
+    }
+
+    /// An object is about to change.
+    pub fn note_before(&mut self, gfid: Gfid, measure: Option<Measure>) {
+        let before = self.charge(&gfid, measure);
         self.changed.entry(gfid).or_insert(before);
     }
 
@@ -344,6 +349,10 @@ pub trait UsageStore {
     fn count_usage(&mut self, is_wanted: bool);
     /// The usage by project, and whether it is exact.
     fn usage(&mut self) -> (Totals, bool);
+    /// What one object adds to that.
+    fn usage_of(&mut self, gfid: &Gfid) -> Option<(Project, Usage)>;
+    /// Up to so many orphans, without reading the disk.
+    fn some_orphans(&self, count: usize) -> Vec<Gfid>;
     /// Whether the usage includes every object, even if some files count an estimate.
     fn has_counted_objects(&self) -> bool;
     /// Call it every second. Returns the work that stores an estimate for the next start, if that is due.

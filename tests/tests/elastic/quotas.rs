@@ -1,7 +1,7 @@
 //! Directory quotas with real nodes and mounts.
 
 use crate::pool::{Pool, make_files};
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use brickfs_tests::case::case;
 use brickfs_tests::needs::{MOUNT, is_soak};
 use brickfs_tests::nodes::VOLUME;
@@ -147,5 +147,27 @@ fn bad_orders_change_nothing_and_a_limit_below_the_usage_warns() {
         pool.volume("quota", &["remove", "/renamed"])?.ok()?;
         File::create(mount.path().join("renamed/new"))?;
         mount.unmount()
+    });
+}
+
+#[test]
+fn saving_through_a_temporary_name_needs_room_for_only_two_versions() {
+    case(MOUNT, |case| {
+        let site = Site::start(case, 2, 2)?;
+        let mount = site.mount_with(&site.add(1, "editor", &[])?, None, "editor", "timeout=60")?;
+        let dir = mount.path().join("home");
+        fs::create_dir(&dir)?;
+        site.nodes.brickctl(1, &["volume", "quota", site::VOLUME, "set", "/home", "--bytes", "40MiB"])?.ok()?;
+        let save = |round: usize| {
+            let temporary = dir.join(format!("state.{round}"));
+            let mut file = File::create(&temporary)?;
+            file.write_all(&vec![1; 16 << 20]).and_then(|()| file.sync_all())?;
+            fs::rename(&temporary, dir.join("state"))
+        };
+        (0..12).try_for_each(|round| save(round).with_context(|| format!("round {round}")))?;
+        let _replaced = File::open(dir.join("state"))?;
+        save(12)?;
+        ensure!(errno(save(13)) == Some(libc::EDQUOT), "a replaced file that is still open has to count");
+        Ok(())
     });
 }

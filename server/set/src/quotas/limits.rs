@@ -59,7 +59,8 @@ impl Survey {
 
 /// This set's usage of each quota, with the quotas below it, and whether that is exact.
 pub fn usage(set: &mut SetEngine) -> (Totals, bool) {
-    let (totals, is_exact) = set.store.usage();
+    let (mut totals, is_exact) = set.store.usage();
+    super::replaced::subtract(set, &mut totals);
     (set.quotas.table.sum_up(&totals), is_exact)
 }
 

@@ -8,12 +8,14 @@
 //! | `listings` | the directories that are being tagged |
 //! | `lost` | the quotas whose directories are gone |
 //! | `outside_names` | files that have hard links outside their quota |
+//! | `replaced` | files that no longer count, although the brick still keeps them |
 
 mod allowance;
 pub mod limits;
 pub mod listings;
 pub mod lost;
 pub mod outside_names;
+pub mod replaced;
 pub mod tags;
 
 use crate::SetEngine;
@@ -38,6 +40,7 @@ pub(super) struct QuotaState {
     listings: listings::Listings,
     watch: lost::Watch,
     suspects: outside_names::Suspects,
+    replaced: replaced::Replaced,
 }
 
 /// Gives a set the quotas of its volume.

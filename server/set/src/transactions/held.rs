@@ -9,6 +9,7 @@
 //!                       +-- not parked --> (nothing)-+
 //! ```
 
+use brickfs_common::attr::Kind;
 use brickfs_common::ids::{Gfid, SetId, TxId};
 use brickfs_records::effect::{Claim, Item, Old, Place};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -297,6 +298,16 @@ impl Held {
     pub fn arriving(&self) -> Vec<TxId> {
         let brings = |item: &Item| matches!(item, Item::Move { .. }) || item.arrival().is_some();
         self.txs.iter().filter(|(_, it)| !it.is_finished && it.items.iter().any(brings)).map(|(tx, _)| *tx).collect()
+    }
+
+    /// The files from which finished transactions have taken a name.
+    pub fn parked_files(&self) -> impl Iterator<Item = (TxId, Gfid)> {
+        let file = |item: &Item| match *item {
+            Item::Name { old: Old::Native(gfid, Kind::File), .. } | Item::Drop { gfid, .. } => Some(Gfid(gfid)),
+            _ => None,
+        };
+        let finished = self.txs.iter().filter(|(_, holding)| holding.is_finished);
+        finished.flat_map(move |(tx, holding)| holding.items.iter().filter_map(file).map(|gfid| (*tx, gfid)))
     }
 
     /// Whether the brick has records or parked objects of any transaction.

@@ -10,7 +10,7 @@ use crate::{BrickStore as _, fs};
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::quota::{BLOCK_BYTES, Totals};
+use brickfs_common::quota::{BLOCK_BYTES, Project, Totals, Usage};
 use brickfs_common::stripes::piece_of;
 use brickfs_records::effect::{Item, Old, Step};
 use brickfs_records::stripe_record::IS_STRIPED;
@@ -249,6 +249,16 @@ impl UsageStore for PosixStore {
         self.settle_usage();
         let ledger = self.counting.as_ref().map(|it| &it.ledger);
         ledger.map(|ledger| (ledger.totals().clone(), !ledger.is_recounting())).unwrap_or_default()
+    }
+
+    fn usage_of(&mut self, gfid: &Gfid) -> Option<(Project, Usage)> {
+        self.settle_usage();
+        let measure = self.measure(gfid);
+        self.counting.as_ref()?.ledger.charge(gfid, measure)
+    }
+
+    fn some_orphans(&self, count: usize) -> Vec<Gfid> {
+        self.orphaned.iter().take(count).copied().collect()
     }
 
     fn has_counted_objects(&self) -> bool {

@@ -9,7 +9,7 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::quota::{Project, Totals};
 use brickfs_jobs::JobKind;
 use brickfs_set::quotas::tags::{self, Queued};
-use brickfs_set::quotas::{limits, listings};
+use brickfs_set::quotas::{limits, listings, replaced};
 use brickfs_set::{SetEngine, Stop};
 use brickfs_store::limit::Limit;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,12 @@ impl Call {
 /// Answers a call to a set that is led here.
 pub async fn serve(volume: &Volume, set: SetId, call: &Call) -> Result<Reply, Stop> {
     match call {
-        Call::Usage(projects) => Ok(Reply::Usage(usage(volume.lock().set(set)?, projects.as_deref()))),
+        Call::Usage(projects) => {
+            let mut state = volume.lock();
+            let (engine, context) = state.set_in_context(set)?;
+            replaced::refresh(engine, &context);
+            Ok(Reply::Usage(usage(engine, projects.as_deref())))
+        }
         Call::Queued { step, done } => take_queued(volume, set, *step, *done).map(Reply::Queued),
         Call::TagDirectory { step, dir } => {
             let object = ObjectRef { gfid: *dir, home: set };

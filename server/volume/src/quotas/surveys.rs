@@ -12,6 +12,7 @@ use brickfs_common::quota::report::{QuotaReport, QuotaRow, QuotaState, Room};
 use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, Quotas, Scope, Stage, Totals};
 use brickfs_set::Stop;
 use brickfs_set::quotas::limits::{self, Survey};
+use brickfs_set::quotas::replaced;
 use futures::future::join_all;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -26,6 +27,13 @@ async fn usage_of(volume: &Volume, set: SetId, projects: Option<Vec<Project>>) -
     }
 }
 
+fn begin(state: &mut State, set: SetId) -> Option<Survey> {
+    let context = state.peer_context();
+    let engine = state.brick(set)?;
+    replaced::refresh(engine, &context);
+    limits::begin_survey(engine)
+}
+
 /// Makes the surveys that the rules of a set have asked for, beside the caller.
 pub fn start(volume: &Volume, state: &mut State, set: SetId) {
     if !state.brick(set).is_some_and(limits::needs_surveyor) {
@@ -34,10 +42,9 @@ pub fn start(volume: &Volume, state: &mut State, set: SetId) {
     let background = volume.for_background();
     let next = move |volume: &Volume| {
         let mut state = volume.lock();
-        let engine = state.brick(set)?;
-        let survey = limits::begin_survey(engine);
+        let survey = begin(&mut state, set);
         if survey.is_none() {
-            limits::end_surveyor(engine);
+            limits::end_surveyor(state.brick(set)?);
         }
         survey
     };
@@ -58,7 +65,7 @@ pub fn start_all(volume: &Volume) {
 
 /// Makes a survey for a caller that cannot be parked. False if the set's rules have not asked for one.
 pub async fn run_now(volume: &Volume, set: SetId) -> bool {
-    let Some(survey) = volume.lock().brick(set).and_then(limits::begin_survey) else { return false };
+    let Some(survey) = begin(&mut volume.lock(), set) else { return false };
     complete(volume, set, survey).await;
     true
 }
