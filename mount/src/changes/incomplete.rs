@@ -1,5 +1,6 @@
 //! The files that have lost a write after its program was told of success. Shells ignore the result of a close, so such a
-//! file may not replace another one until it is emptied, or until an fsync has reported the loss.
+//! file may not replace another one until it is emptied, or until an fsync has reported the loss. The next fsync does that,
+//! even if a write or a close has reported it before.
 
 use brickfs_client::mistakes::Mistake;
 use brickfs_client::records::{Records, Table};
@@ -44,14 +45,28 @@ impl Incomplete {
         }
     }
 
+    /// The result of an fsync. It fails once.
+    pub fn take(&mut self, file: Gfid) -> Result<(), Errno> {
+        let errno = self.errno_of(file);
+        self.forget(file);
+        errno.map_or(Ok(()), Err)
+    }
+
+    fn errno_of(&self, file: Gfid) -> Option<Errno> {
+        self.newer.get(&file).or(self.older.get(&file)).copied()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.newer.is_empty() && self.older.is_empty()
     }
 
     /// The result of a rename that would put this file in the place of another one.
     pub fn check(&self, file: Gfid) -> Result<(), Errno> {
-        let Some(errno) = self.newer.get(&file).or(self.older.get(&file)) else { return Ok(()) };
-        tracing::warn!(gfid = %file, "a file that has lost a write may not replace another one; write it again: {errno}");
-        Err(*errno)
+        let Some(errno) = self.errno_of(file) else { return Ok(()) };
+        tracing::warn!(gfid = %file,
+            "a file that has lost a write may not replace another one; write it again, or repair it and run 'sync FILE', which \
+             reports the loss once: {errno}"
+        );
+        Err(errno)
     }
 }

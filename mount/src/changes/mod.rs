@@ -533,7 +533,8 @@ impl<W> Changes<W> {
         let lost = self.report_loss(file, lost);
         let synced = reply.result.clone().and_then(|_| self.reports.end_fsync(file, handle));
         let late = self.reports.take_late_error(handle).and(self.late_failures.take(file, Reporter::Fsync));
-        (late.and(self.check_write(handle)).and(synced).inspect_err(|_| self.incomplete.forget(file)), lost)
+        let result = late.and(self.check_write(handle)).and(synced);
+        (result.and(self.incomplete.take(file)), lost)
     }
 
     /// Whether a set may have lost power since a directory was changed. Its fsync has to hear from every set then.

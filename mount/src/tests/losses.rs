@@ -110,3 +110,24 @@ fn an_fsync_of_a_directory_fails_once_if_any_set_has_lost_power_since_its_names_
         assert_eq!((synced.take(), sync().take()), (result, Ok(())));
     }
 }
+
+#[test]
+fn a_file_whose_loss_a_close_has_reported_may_replace_another_after_one_failed_fsync() {
+    let rig = Rig::new();
+    let ((ino, writer), _) = (rig.open_file(7), rig.file(8));
+    rig.write(ino, writer, 0, b"1").take().unwrap();
+    rig.answer(refused(Errno::ENOSPC));
+    assert_eq!(close(&rig, ino, writer).take(), Err(Errno::ENOSPC));
+    let rename = || ask!(rig, rename(ME, (ROOT, b"file7"), (ROOT, b"file8"), Default::default()));
+    assert_eq!(rename().take(), Err(Errno::ENOSPC));
+    let opened = rig.open(ino, libc::O_RDWR);
+    rig.answer(with(attr(7, Kind::File, 0)));
+    let repairer = opened.take().unwrap().handle;
+    write(&rig, ino, repairer, 0);
+    assert_eq!([fsync(&rig, ino, repairer, 0), fsync(&rig, ino, repairer, 0)], [Err(Errno::ENOSPC), Ok(())]);
+    let renamed = rename();
+    while !rig.waiting().is_empty() {
+        rig.answer(done());
+    }
+    assert_eq!(renamed.take(), Ok(()));
+}

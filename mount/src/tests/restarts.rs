@@ -157,7 +157,7 @@ fn a_file_that_has_lost_a_write_replaces_no_other_until_an_fsync_has_failed() {
         rig.file(7);
         rig.file(8);
         assert_eq!([replace_8_by_7(&rig).take(), replace_8_by_7(&rig).take()], [Err(errno); 2]);
-        assert_eq!(fsync(&rig, rig.open_file(7)), Err(Errno::EIO));
+        assert_eq!(fsync(&rig, rig.open_file(7)), Err(errno));
         let rig = saved.start(3);
         rig.file(7);
         rig.file(8);
