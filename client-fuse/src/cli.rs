@@ -45,6 +45,7 @@ Mount options:
   log-file=PATH     Same as --log-file; the path must be absolute
   log-level=LEVEL   Same as --log-level
   gateway           For a mount that is exported over NFS or SMB: strict, and no page cache or write buffering
+  nosnapdir         Hide the .snapshots directory, for a mount whose files a web or file server publishes
   enable-ino32      Use 32-bit inode numbers and directory offsets, for 32-bit programs without large-file support
   async_dio         Run direct I/O from libaio in parallel. Any user can then deadlock the mount
   idmap             Allow ID-mapped bind mounts, such as LXC's idmap=container. Weakens some permission checks
@@ -179,6 +180,8 @@ pub struct MountPlan {
     pub idmap: bool,
     /// 32-bit inode numbers and directory offsets.
     pub ino32: bool,
+    /// `nosnapdir`.
+    pub hides_snapshots: bool,
     /// Change the flags of the mount that is there.
     pub remount: bool,
     /// Generic options of mount(8).
@@ -353,6 +356,7 @@ fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentErro
         ("async_dio", None) => plan.async_dio = true,
         ("idmap", None) => plan.idmap = true,
         ("enable-ino32", None) => plan.ino32 = true,
+        ("nosnapdir", None) => plan.hides_snapshots = true,
         ("poll", Some(switch)) => plan.poll = parse_switch(switch).map_err(|error| bad_option("poll", error))?,
         ("backup-volfile-servers" | "backupvolfile-server", Some(list)) => add_backup_hosts(plan, list)?,
         ("timeout", Some(seconds)) => plan.timeout = read_timeout(seconds)?,
@@ -393,6 +397,7 @@ fn plan_mount(typed: Arguments, config: ClientConfig, config_path: PathBuf) -> R
         async_dio: false,
         idmap: false,
         ino32: false,
+        hides_snapshots: false,
         remount: false,
         kernel: KernelOptions::default(),
         is_helper: typed.mount_helper,

@@ -19,6 +19,7 @@ use crate::worker::{Handover, Worker};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_client::open_files;
 use brickfs_client::records::Records;
+use brickfs_client::stderr_log::print_error;
 use brickfs_client::volume::Volume;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::writeback::Failures;
@@ -35,7 +36,13 @@ const LAST_WRITES_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Changes the flags of a mount that is there.
 pub fn remount(plan: &MountPlan) -> anyhow::Result<()> {
-    change_flags(&plan.mountpoint, plan.namespace.as_deref(), &plan.kernel)
+    change_flags(&plan.mountpoint, plan.namespace.as_deref(), &plan.kernel)?;
+    if plan.hides_snapshots {
+        print_error(
+            "brickfs: a remount does not apply nosnapdir; if the mount was made without it, unmount and mount again",
+        );
+    }
+    Ok(())
 }
 
 /// Starts this program again in a process group of its own, which no signal of the terminal reaches, and waits until it has mounted

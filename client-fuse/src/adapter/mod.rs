@@ -42,6 +42,8 @@ pub struct Mount {
     fs: Arc<Fs>,
     /// What answers for `.snapshots` and everything in it.
     snapshots: Arc<Snapshots>,
+    /// With `nosnapdir`, no lookup leads there.
+    hides_snapshots: bool,
     /// What the threads do between two requests.
     shifts: Arc<Shifts>,
     /// Direct reads and writes of libaio go side by side (FUSE_ASYNC_DIO). The kernel then locks the pages that were read into in
@@ -73,6 +75,7 @@ impl Mount {
         Mount {
             file_handles: FileHandles::new(&fs, volume, plan),
             snapshots: Snapshots::new(fs.clone(), volume, root),
+            hides_snapshots: plan.hides_snapshots,
             fs,
             shifts,
             async_dio: plan.async_dio,

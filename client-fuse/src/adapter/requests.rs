@@ -37,7 +37,8 @@ impl Filesystem for Mount {
         if let Some(node) = self.snapshot_node(parent) {
             return self.browse(replies::entry(reply), async move |it| it.look_up(caller, &node, &name).await);
         }
-        let snapshots = (parent.0 == ROOT_INO && name == DIRECTORY).then(|| self.snapshots.clone());
+        let snapshots =
+            (parent.0 == ROOT_INO && name == DIRECTORY && !self.hides_snapshots).then(|| self.snapshots.clone());
         let failed = self.failed_lookups.clone();
         self.run(replies::found(reply), async move |fs| {
             let found = match handles {

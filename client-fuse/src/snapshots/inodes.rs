@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 /// What an inode shows.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -56,7 +57,9 @@ pub struct Inodes {
 
 impl Inodes {
     pub fn new(fs: Arc<Fs>, home: SetId) -> Inodes {
-        Inodes { fs, home, table: Mutex::new(Saved { salt: RandomState::new().hash_one(()), inodes: HashMap::new() }) }
+        // Each serving process is a fork of the main one, and inherits the keys of its `RandomState`.
+        let salt = RandomState::new().hash_one((std::process::id(), Instant::now()));
+        Inodes { fs, home, table: Mutex::new(Saved { salt, inodes: HashMap::new() }) }
     }
 
     pub fn table(&self) -> MutexGuard<'_, Saved> {

@@ -8,12 +8,13 @@ use brickfs_tests::file_handles::{Handle, evict_inodes};
 use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::{MOUNT, Need};
 use brickfs_tests::nodes::{Nodes, brick_on};
-use brickfs_tests::run::{Ran, shell};
+use brickfs_tests::run::{Ran, program, run, shell};
 use brickfs_tests::site::{Site, VOLUME, WITHIN, errno};
 use brickfs_tests::tree::{Detail, Tree};
 use std::fs::{self, File};
 use std::io::read_to_string;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::process::Command;
 
 const TOOLS: &[Need] = &[
     Need::Root,
@@ -216,11 +217,29 @@ fn after_a_crash_of_the_mount_old_descriptors_fail_and_paths_work() {
         sh(&mount, "echo new >dir/file")?.ok()?;
         let dir = mount.path().join(".snapshots/monday/dir");
         let (file, mut listing) = (File::open(dir.join("file"))?, fs::read_dir(&dir)?);
-        restart(&mount)?;
-        ensure!(sh(&mount, "ls .snapshots/monday/dir; cat .snapshots/monday/dir/file")?.ok()? == "file\nold\n");
+        for _ in 0..4 {
+            restart(&mount)?;
+            ensure!(sh(&mount, "ls .snapshots/monday/dir; cat .snapshots/monday/dir/file")?.ok()? == "file\nold\n");
+        }
         ensure!(matches!(errno(file.read_at(&mut [0], 0)), Some(libc::ESTALE | libc::EIO)));
         ensure!(errno(listing.next().context("the directory seems empty")?) == Some(libc::ESTALE));
         drop((file, listing));
         mount.unmount()
+    });
+}
+
+#[test]
+fn nosnapdir_hides_the_directory_on_one_mount() {
+    case(MOUNT, |case| {
+        let (site, mount) = start(case, "echo secret >file")?;
+        let hidden = mount_locally(&site, "", "hidden", &["-o", "nosnapdir"])?;
+        for _ in 0..2 {
+            must_fail(sh(&hidden, "cat .snapshots/monday/file")?, "No such file or directory")?;
+            restart(&hidden)?;
+        }
+        ensure!(sh(&mount, "cat .snapshots/monday/file")?.ok()? == "secret\n");
+        let remounted = run(Command::new(program("brickfs")?).arg(mount.path()).args(["-o", "remount,nosnapdir"]))?;
+        ensure!(remounted.stderr.contains("does not apply nosnapdir"), "{remounted:?}");
+        Ok(())
     });
 }
