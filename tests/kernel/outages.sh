@@ -52,13 +52,15 @@ supervisor=$!
 eventually grep ' /mnt/single ' /proc/mounts
 
 step "deny root the way to a user's mount and working directory"
-mkdir -p /mnt/single/user/{work,inner}
+mkdir -p /mnt/single/user/{work,inner,bin}
 chown -R 1000:1000 /mnt/single/user
 ctl 1 client add squashed --volume single --squash-root --out /tmp/bundle >/dev/null
 brickfs 127.0.0.1:10001:/single /mnt/squashed -o poll=off,bundle=/tmp/bundle --log-file /tmp/squashed.log
 mount -t tmpfs denied /mnt/squashed/user/inner
 cd /mnt/squashed/user/work
 as_user chmod 700 ..
+as_user ls ../bin
+stat /mnt/squashed/user/bin 2>/tmp/denied || grep -q 'Permission denied' /tmp/denied
 must_fail stat /mnt/squashed/user/inner
 must_fail stat /mnt/squashed/user/work
 grep -q '^denied ' /proc/mounts

@@ -3,10 +3,17 @@
 //! The kernel checks a cached name by looking it up again (`fuse_dentry_revalidate`). Older kernels take almost any error to
 //! mean that the name is gone. They then detach the mounts on and below it in all namespaces, and `getcwd` fails below it.
 //! ENOMEM is the only error that all versions just return. So the program gets that, and the log gets the real one.
+//!
+//! A denial is different: programs expect it, and a search of `PATH` ends at any other error. So it stays EACCES unless a mount
+//! or a working directory depends on the name.
 
+use super::busy_paths::Scanner;
 use brickfs_common::errno::Errno;
 use brickfs_host::host_facts::{KEEPS_NAMES_SINCE, is_older, kernel_release};
 use brickfs_mount::Fs;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -16,6 +23,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub struct FailedLookups {
     logged_at: Mutex<Option<Instant>>,
+    scanner: Arc<Scanner>,
 }
 
 impl FailedLookups {
@@ -29,10 +37,16 @@ impl FailedLookups {
     }
 
     /// The error to give the kernel for a lookup that has failed with `errno`.
-    pub fn translate(&self, fs: &Arc<Fs>, name: (u64, &[u8]), errno: Errno) -> Errno {
+    pub async fn translate(&self, fs: &Arc<Fs>, name: (u64, &[u8]), errno: Errno) -> Errno {
         let is_absent = matches!(errno, Errno::ENOENT | Errno::ESTALE | Errno::ENOTDIR | Errno::ENAMETOOLONG);
         if is_absent || errno == Errno::ENOMEM || !fs.may_be_cached(name) {
             return errno;
+        }
+        if errno == Errno::EACCES {
+            let tail = fs.known_path(name);
+            if self.scanner.scan().await.is_some_and(|paths| !paths.needs(Path::new(OsStr::from_bytes(&tail)))) {
+                return errno;
+            }
         }
         // EINTR means that the program was killed.
         if errno != Errno::EINTR && self.may_log() {

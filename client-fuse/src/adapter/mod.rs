@@ -1,5 +1,6 @@
 //! The FUSE adapter: decodes, calls the file system, replies. fuser's types stop here.
 
+mod busy_paths;
 mod controls;
 mod convert;
 mod failed_lookups;

@@ -49,7 +49,7 @@ impl Filesystem for Mount {
                 return snapshots.look_up_top().map(|told| (told.ttl, told));
             }
             match (found, failed) {
-                (Err(errno), Some(failed)) => Err(failed.translate(&fs, (parent.0, &name[..]), errno)),
+                (Err(errno), Some(failed)) => Err(failed.translate(&fs, (parent.0, &name[..]), errno).await),
                 (found, _) => found.map(|told| (fs.attribute_timeout(caller, &told), told)),
             }
         });

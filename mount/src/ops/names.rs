@@ -41,6 +41,13 @@ impl Fs {
         })
     }
 
+    /// The relative path of a name, or as much of its end as the mount knows.
+    pub fn known_path(self: &Arc<Self>, (parent, name): (u64, &[u8])) -> Vec<u8> {
+        let directory = self.with(|state| state.object(parent).map(|it| state.tables.path_of(it.gfid).0));
+        let directory = directory.unwrap_or_default();
+        [directory.splitn(2, |byte| *byte == b'/').nth(1).unwrap_or_default(), name].concat()
+    }
+
     async fn find(
         self: &Arc<Self>,
         caller: Caller,

@@ -16,8 +16,13 @@ fn deny_lookups(site: &Site, before: &[String], allowed: &[i32]) -> anyhow::Resu
     let option = format!("bundle={}", site.bundle(1, "squashed", &["--squash-root"])?.display());
     let mount = Mount::launch(before, &["-o", &option], None, &site.dir.join("squashed"))?;
     let (home, inner) = (admin.path().join("home"), mount.path().join("home/inner"));
-    shell("mkdir -m 755 $1 $1/inner $1/unseen && mount -t tmpfs none $2 && chmod 700 $1", &[&home, &inner])?.ok()?;
+    let script = "mkdir -m 755 $1 $1/inner $1/unseen $1/bin && mount -t tmpfs none $2 && ls $2/../bin && chmod 700 $1";
+    shell(script, &[&home, &inner])?.ok()?;
 
+    // Only a mount that sees all processes can tell that nothing is mounted on a cached name.
+    if fs::read_link("/proc/self/ns/pid")?.as_os_str() == "pid:[4026531836]" {
+        shell(r#"PATH="$1:$PATH" /usr/bin/env true"#, &[&inner.with_file_name("bin")])?.ok()?;
+    }
     ensure!(errno(fs::metadata(inner.with_file_name("unseen"))) == Some(libc::EACCES));
     let denied = errno(fs::metadata(&inner));
     ensure!(denied.is_some_and(|errno| allowed.contains(&errno)), "{denied:?}");
@@ -32,7 +37,7 @@ fn deny_lookups(site: &Site, before: &[String], allowed: &[i32]) -> anyhow::Resu
 }
 
 #[test]
-fn an_old_kernel_gets_enomem_for_the_names_that_it_has_cached() {
+fn an_old_kernel_gets_enomem_only_for_a_denied_name_with_a_mount() {
     case(&[MOUNT, &[Need::Program("setarch")]].concat(), |case| {
         deny_lookups(&Site::start(case, 1, 1)?, &["setarch", "--uname-2.6"].map(str::to_owned), &[libc::ENOMEM])
     });
