@@ -32,7 +32,8 @@ IMAGE_ARCHIVE ?= target/brickfs-image.tar
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables mkfs.erofs:erofs-utils mkfs.ext4:e2fsprogs
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
-  xz:xz-utils zstd:zstd faketime:faketime python3:python3 mksquashfs:squashfs-tools bzip2:bzip2
+  xz:xz-utils zstd:zstd faketime:faketime python3:python3 mksquashfs:squashfs-tools bzip2:bzip2 \
+  mdb_load:lmdb-utils fincore:util-linux-extra
 SYSTEM_PACKAGES := stress-ng:stress-ng dpkg-shlibdeps:dpkg-dev chromium:chromium debootstrap:debootstrap \
   smbclient:smbclient nfs-ls:libnfs-utils rpmbuild:rpm
 # The NFS and SMB servers, which are unpacked instead of installed.

@@ -264,7 +264,7 @@ impl Fs {
                 self.with(|state| state.end_refresh(gfid, heard, stale));
             }
             Order::StoreEnd(gfid, size, last) => {
-                if self.with(|state| state.tables.kernel_size(&gfid)) == Some(size) {
+                if self.with(|state| state.begin_store(gfid, size, last)) {
                     kernel.store(ino, last.offset, last.value);
                     self.with(|state| state.tables.reaches(ino, last.offset + 1));
                 }

@@ -64,8 +64,6 @@ pub struct Opened {
     pub handle: u64,
     /// How it was opened.
     pub file: OpenFile,
-    /// Nothing can be written through it.
-    pub is_read_only: bool,
     /// The kernel's cached pages of the file are still right.
     pub keeps_pages: bool,
     /// It is read-only, and this mount has the file open for appending (`tables::appends`).

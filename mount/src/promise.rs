@@ -24,7 +24,7 @@ pub fn promise<T>() -> (Promise<T>, Pending<T>) {
 }
 
 /// Waits for an event, if there is one to wait for.
-pub async fn wait_for(event: Option<Pending<()>>) {
+pub async fn wait_for<T>(event: Option<Pending<T>>) {
     if let Some(event) = event {
         // It fails only when the mount is ending.
         event.await.ok();

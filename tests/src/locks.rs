@@ -45,6 +45,11 @@ pub fn set(file: &File, lock: Lock, at: (i64, i64)) -> io::Result<()> {
     ask(file, libc::F_SETLK, lock, at).map(|_| ())
 }
 
+/// F_OFD_SETLK.
+pub fn set_for_descriptor(file: &File, lock: Lock, at: (i64, i64)) -> io::Result<()> {
+    ask(file, libc::F_OFD_SETLK, lock, at).map(|_| ())
+}
+
 /// F_SETLKW.
 pub fn wait(file: &File, lock: Lock, at: (i64, i64)) -> io::Result<()> {
     ask(file, libc::F_SETLKW, lock, at).map(|_| ())

@@ -4,14 +4,20 @@ use crate::changes::Operation;
 use crate::fs::Fs;
 use crate::kernel::Told;
 use crate::promise::wait_for;
+use crate::state::Order;
+use crate::tables::appends::LastByte;
 use brickfs_client::volume::Caller;
-use brickfs_common::attr::{Kind, SetAttr, StatFs};
+use brickfs_common::attr::{Attr, Kind, SetAttr, StatFs};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop};
+use brickfs_common::ids::Gfid;
 use brickfs_common::quota::report::{self as quota, Room};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The number of no descriptor.
+const NO_HANDLE: u64 = u64::MAX;
 
 impl Fs {
     /// The attributes of an inode, with all writes of this mount.
@@ -20,8 +26,27 @@ impl Fs {
             Some(told) => told,
             None => self.fetch_attr(caller, ino).await?,
         };
-        wait_for(self.with(|state| state.after_drops(ino))).await;
+        let Attr { gfid, size, .. } = told.attr;
+        let (drops, may_ignore_size) = self.with(|state| {
+            // The pages of a retired inode are not dropped.
+            (state.after_drops(ino), state.tables.readers.has_dropped_pages(&gfid) && state.tables.ino(&gfid) == ino)
+        });
+        wait_for(drops).await;
+        if may_ignore_size {
+            Box::pin(self.tell_end_to_readers(caller, (ino, gfid), size)).await;
+        }
         Ok(told)
+    }
+
+    /// Gives the kernel a larger size that it may ignore in attributes, like `tell_end`. It gives up if a read or other
+    /// attributes show another size meanwhile.
+    async fn tell_end_to_readers(self: &Arc<Self>, caller: Caller, (ino, gfid): (u64, Gfid), size: u64) -> Option<()> {
+        let known = self.with(|state| state.outgrown_size(gfid, size)).filter(|known| known.told == size)?;
+        let offset = size - 1;
+        let value = *self.read(caller, (ino, NO_HANDLE), (offset, 1)).await.ok()?.first()?;
+        // The page at the old end may have come back with its zeros.
+        self.with(|state| state.order(ino, Order::Drop((known.least, 0)))).await.ok()?;
+        self.with(|state| state.order(ino, Order::StoreEnd(gfid, known, LastByte { offset, value }))).await.ok()
     }
 
     /// For how long the kernel may cache the result of `look_up` or `get_attr`, without the name. Call it once, just before
@@ -45,7 +70,9 @@ impl Fs {
         }
         let Some(found) = self.consult(None, &Fop::GetAttr { object: object? }).await else { return Ok(None) };
         self.with(|state| {
-            let is_current = !state.changes.is_busy(ino) && state.tables.is_unchanged_since(ino, found.asked);
+            let is_current = !state.changes.is_busy(ino)
+                && state.tables.is_unchanged_since(ino, found.asked)
+                && !found.attr().is_ok_and(|attr| state.needs_counter(&attr.gfid, found.asked));
             let is_predicted_directory =
                 found.asked.is_predicted && found.attr().is_ok_and(|it| it.kind == Kind::Directory);
             (is_current || is_predicted_directory).then(|| state.tell_attr(ino, found)).transpose()
@@ -57,6 +84,7 @@ impl Fs {
         let object = self.object(ino)?;
         let answered = self.call(caller, Fop::GetAttr { object }).await?;
         self.with(|state| {
+            state.drop_before_attributes(&answered);
             match (answered.reply.result == Err(Errno::ESTALE)).then(|| state.pins.link(object)).flatten() {
                 Some((attr, _)) => Ok(Told { ino, attr, ttl: Duration::ZERO }),
                 None => state.tell_attr(ino, answered),

@@ -40,8 +40,12 @@ impl Fs {
         (ino, handle): (u64, u64),
         at: (u64, u32),
     ) -> Result<Bytes, Errno> {
-        self.with(|state| state.note_fill(ino));
-        self.read(caller, (ino, handle), at).await
+        let began = self.with(|state| state.begin_fill(ino));
+        let data = self.read(caller, (ino, handle), at).await?;
+        if data.len() < at.1 as usize {
+            self.with(|state| state.end_fill(ino, at, data.len(), began))?;
+        }
+        Ok(data)
     }
 
     /// Serves a read that bypasses the page cache. The kernel does not limit it to the size that it knows, so a follower

@@ -37,15 +37,24 @@ impl Fs {
             return Ok(opened);
         }
         let truncates = flags & libc::O_TRUNC != 0;
-        let (is_written, is_held) = self.with(|state| {
-            (!truncates && state.is_written(object.gfid), !truncates && state.holds.open_again(&object.gfid))
+        let (is_written, is_held, is_watched) = self.with(|state| {
+            let is_watched = state.tables.readers.is_watched(&object.gfid);
+            (
+                !truncates && state.is_written(object.gfid),
+                !truncates && state.holds.open_again(&object.gfid),
+                is_watched,
+            )
         });
         let reads_pages = OpenFile::new(object, flags, caller).is_cached() && flags & libc::O_ACCMODE != libc::O_WRONLY;
         let opened = match is_held {
-            true if reads_pages && !is_written => return self.reopen(caller, (ino, object), flags).await,
+            true if reads_pages && !is_written => self.reopen(caller, (ino, object), flags).await?,
             true => self.with(|state| state.add_descriptor(caller, object, flags)),
             false => self.open_on_server(caller, (ino, object), flags, !is_written && !truncates).await?,
         };
+        // A drop for the readers must not run beside a writer. A truncation cannot wait for it (`state::pages`).
+        if is_watched && !truncates && !opened.file.is_read_only {
+            wait_for(self.with(|state| state.after_drops(ino))).await;
+        }
         if is_written { self.keep_written_pages(caller, ino, opened).await } else { Ok(opened) }
     }
 
@@ -135,7 +144,7 @@ impl Fs {
         self.with(|state| {
             let told = entered.inspect_err(|_| state.let_go(object))?;
             let opened @ Opened { file, .. } = state.add_descriptor(caller, object, flags);
-            if !opened.is_read_only && file.is_cached() && !file.sync && !is_predicted {
+            if !file.is_read_only && file.is_cached() && !file.sync && !is_predicted {
                 state.tables.made_file(told.ino, (opened.handle, caller.pid), told.attr.clone(), at);
             }
             Ok((told, opened))

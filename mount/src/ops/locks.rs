@@ -5,6 +5,7 @@
 //! gets a lock sees everything that was written under it elsewhere, because the kernel's outdated pages are dropped first.
 //! From the first lock on, the kernel caches no names and no unleased attributes of the directory's other files (`tables`).
 
+use super::databases::release_guards;
 use crate::changes::{Operation, Origin};
 use crate::fs::Fs;
 use crate::kernel::Locking;
@@ -18,10 +19,11 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
 use brickfs_common::locks::{HeldLock, LockKind, LockRange};
+use futures::future::join_all;
 use std::sync::Arc;
 use std::time::Instant;
 
-fn unlock_all(object: ObjectRef, owner: u64) -> Fop {
+pub(super) fn unlock_all(object: ObjectRef, owner: u64) -> Fop {
     Fop::Lock { object, owner, range: LockRange::ALL, kind: None, pid: 0, waits: false }
 }
 
@@ -33,6 +35,7 @@ pub fn release_remaining(state: &mut State, handle: u64) {
     for owner in state.lock_owners.take(file.object.gfid, Some(handle)) {
         drop(state.call_from(Origin::Unlock { ino, owner }, None, Caller::default(), unlock_all(file.object, owner)));
     }
+    drop(release_guards(state, file.object));
 }
 
 /// The file on which a lock may be taken.
@@ -49,8 +52,8 @@ fn file_to_lock(state: &mut State, Locking { ino, handle, range, waits, .. }: Lo
 }
 
 impl Fs {
-    /// Sets or removes a lock.
-    pub async fn set_lock(self: &Arc<Self>, caller: Caller, locking: Locking) -> Result<(), Errno> {
+    /// Sets or removes a lock, whatever it means to a database.
+    pub(super) async fn set_plain_lock(self: &Arc<Self>, caller: Caller, locking: Locking) -> Result<(), Errno> {
         let Locking { ino, handle, owner, range, kind, pid, waits } = locking;
         self.barrier(caller, Operation::UseLockOwner(ino, owner)).await?;
         let find = |state: &mut State| match kind {
@@ -71,10 +74,13 @@ impl Fs {
             None => {}
         }
         self.barrier(caller, Operation::Lock(ino, kind)).await?;
-        if kind.is_none() && range == LockRange::ALL {
-            self.with(|state| state.lock_owners.remove(object.gfid, owner));
-        }
+        let remove_owner = |state: &mut State| {
+            state.lock_owners.remove(object.gfid, owner);
+            release_guards(state, object)
+        };
+        let guards = if kind.is_none() && range == LockRange::ALL { self.with(remove_owner) } else { Vec::new() };
         let answered = self.call(caller, Fop::Lock { object, owner, range, kind, pid, waits }).await?;
+        join_all(guards).await;
         if kind.is_some() && answered.reply.result.is_ok() {
             self.refresh_for_lock(caller, (locking, object), &answered).await;
         }
@@ -92,7 +98,7 @@ impl Fs {
     }
 
     /// Drops what the mount and the kernel have cached from before a lock was granted.
-    async fn refresh_for_lock(
+    pub(super) async fn refresh_for_lock(
         self: &Arc<Self>,
         caller: Caller,
         (locking, object): (Locking, ObjectRef),
@@ -163,6 +169,7 @@ impl Fs {
             // An error means that the server or the lease is gone, and the locks with it.
             self.call(caller.unattended(), unlock_all(object, owner)).await.ok();
             self.with(|state| is_broken(&*state) && state.lock_owners.remove(file, owner));
+            join_all(self.with(|state| release_guards(state, object))).await;
         }
     }
 

@@ -3,6 +3,7 @@
 
 mod attrs;
 mod data;
+mod databases;
 mod files;
 mod listing;
 mod locks;

@@ -3,7 +3,7 @@
 use crate::changes::Operation;
 use crate::fs::Fs;
 use crate::ledger::{Inheritance, Ledger};
-use crate::promise::Pending;
+use crate::promise::{Pending, wait_for};
 use crate::state::{Handover, Obstacle};
 use crate::tables::{pins, release_queue};
 use brickfs_client::records::Reclaims;
@@ -90,12 +90,23 @@ impl Fs {
     pub(crate) fn tick(self: &Arc<Self>, now: Instant) {
         self.with(|state| state.tick(now));
         self.watch_locks(now);
+        for object in self.with(|state| state.begin_checks(now)) {
+            spawn(self.clone().check_open_file(object, now));
+        }
         let Some(before) = now.checked_sub(PATIENCE) else { return };
         let mut killed = self.with(|state| state.changes.waiting_threads(before));
         killed.retain(|pid| self.host.is_killed(*pid));
         if !killed.is_empty() {
             self.with(|state| state.changes.interrupt(&killed));
         }
+    }
+
+    /// Drops the pages of a file that is open for reading, if another mount has changed it. A later tick repeats a failed check.
+    async fn check_open_file(self: Arc<Self>, object: ObjectRef, began: Instant) {
+        if let Ok(answered) = self.call(Caller::default(), Fop::GetAttr { object }).await {
+            wait_for(self.with(|state| state.drop_outdated_pages(&answered))).await;
+        }
+        self.with(|state| state.tables.readers.end_check(object, began));
     }
 
     /// The first step of unmounting: waits for the backlog, and for the writes that killed programs have left. It calls

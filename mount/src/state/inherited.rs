@@ -16,7 +16,7 @@ use super::State;
 use crate::ledger::{Inheritance, InodeRecord, marks};
 use crate::tables::cached::Heard;
 use crate::tables::handles::OpenFile;
-use crate::tables::lock_owners::LockOwners;
+use crate::tables::lock_owners::{GUARD, LockOwners};
 use brickfs_client::mistakes::Mistake;
 use brickfs_client::records::{Key, Reclaims, Records, Table};
 use brickfs_client::volume::Caller;
@@ -138,9 +138,9 @@ impl State {
         let held: HashSet<(Gfid, u64)> =
             records.keys(Table::Locks).into_iter().map(|it| (it.gfid, it.number)).collect();
         self.lock_owners = LockOwners::restore(records, |file, owner, handle| {
-            held.contains(&(file, owner))
+            (held.contains(&(file, owner)) || held.contains(&(file, GUARD)))
                 && !lost.contains(&Table::LostLocks.key(file, 0))
-                && self.files.get(handle).is_some()
+                && (owner == GUARD || self.files.get(handle).is_some())
         });
         for file in self.lock_owners.files() {
             reclaims.owners.extend(self.lock_owners.of(file).map(|(owner, _)| (file, owner)));
@@ -158,6 +158,7 @@ impl State {
         // A broken descriptor counts neither as a user of pages nor as an appender.
         let file = OpenFile::new(object, if is_broken { libc::O_DIRECT } else { descriptor.flags }, descriptor.opener);
         self.files.restore(handle, file);
+        self.tables.count_descriptor(file, now);
         self.holds.opened(object);
         self.changes.open(handle, object.gfid);
         if self.is_inherited(handle) {
@@ -236,6 +237,6 @@ impl State {
     pub fn refuses_range(&self, file: Gfid, range: LockRange) -> bool {
         range != LockRange::ALL
             && !self.inherited.open.is_empty()
-            && self.lock_owners.of(file).any(|(_, handle)| self.is_broken(handle))
+            && self.lock_owners.of(file).any(|(owner, handle)| owner != GUARD && self.is_broken(handle))
     }
 }

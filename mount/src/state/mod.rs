@@ -6,6 +6,7 @@ mod handover;
 mod inherited;
 mod listings;
 mod moved_dirs;
+mod open_readers;
 mod opens;
 mod pages;
 mod queueing;

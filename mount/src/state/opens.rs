@@ -42,11 +42,12 @@ impl State {
         if file.append {
             self.appends.opened(gfid);
         }
-        let (handle, is_read_only) = (self.files.open(file), flags & libc::O_ACCMODE == libc::O_RDONLY);
+        self.tables.count_descriptor(file, self.host.now());
+        let handle = self.files.open(file);
         self.changes.open(handle, gfid);
         self.save_descriptor(handle, file, flags);
-        let follows_appends = is_read_only && self.appends.is_open(&gfid);
-        Opened { handle, file, is_read_only, keeps_pages: false, follows_appends }
+        let follows_appends = file.is_read_only && self.appends.is_open(&gfid);
+        Opened { handle, file, keeps_pages: false, follows_appends }
     }
 
     /// Ends a descriptor whose writes are all answered.
@@ -57,6 +58,7 @@ impl State {
         let gfid = file.object.gfid;
         self.changes.release(ino, handle, gfid);
         self.copy_ups.end(&gfid);
+        self.tables.uncount_descriptor(handle, file);
         if file.is_cached() {
             self.pages.closed(gfid);
         }

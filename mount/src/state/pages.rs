@@ -5,7 +5,8 @@
 //! the mount drops the pages before it answers the write, and attributes wait for that. The answer to a truncation does not:
 //! until then the kernel writes no page back, which a drop may wait for.
 //!
-//! What other mounts may have changed is dropped at a lock, and at an open beside a writer (`tables::cached`).
+//! What other mounts may have changed is dropped at a lock, at an open beside a writer (`tables::cached`), and while a file
+//! is open only for reading (`open_readers`).
 //!
 //! A gateway opens every file with `FOPEN_DIRECT_IO`, but since Linux 6.5 `splice` and `sendfile` may use the page cache
 //! anyway, as the kernel's NFS server does. A hit there sends no request, and `FUSE_AUTO_INVAL_DATA` would miss an
@@ -154,6 +155,11 @@ impl Pages {
         }
     }
 
+    /// The state of a file that has such a descriptor.
+    pub fn of(&self, gfid: &Gfid) -> Option<&Cached> {
+        self.cached.get(gfid)
+    }
+
     /// This mount changes the contents of a file.
     pub fn change(&mut self, gfid: Gfid, is_through_pages: bool) {
         self.cached.entry(gfid).and_modify(|file| file.change(is_through_pages));
@@ -294,6 +300,16 @@ impl State {
         self.pages.cached.entry(gfid).and_modify(|file| file.end_drop(heard, dropped));
     }
 
+    /// Returns whether `Order::StoreEnd` has to store its byte.
+    pub fn begin_store(&mut self, gfid: Gfid, size: KernelSize, last: LastByte) -> bool {
+        let is_current = self.tables.kernel_size(&gfid) == Some(size);
+        if is_current {
+            self.tables.readers.note_size(&gfid, last.offset + 1);
+            self.tables.readers.note_change(&gfid);
+        }
+        is_current
+    }
+
     pub fn begin_invalidation(&mut self, lane: Lane, ino: u64) {
         self.pages.invalidations.remove(&(ino, lane == Lane::Invalidations));
     }
@@ -303,6 +319,9 @@ impl State {
         self.end_blocking_notice();
         if let (Order::Invalidate, Some(object)) = (&notice.order, self.tables.object(notice.ino)) {
             self.pages.cached.entry(object.gfid).and_modify(Cached::dropped_unasked);
+        }
+        if let Some(object) = self.tables.object(notice.ino).filter(|_| notice.is_drop()) {
+            self.tables.readers.note_change(&object.gfid);
         }
         if notice.lane == Lane::MovedDirs {
             self.end_moved_dir();
@@ -319,7 +338,7 @@ impl State {
 /// On a gateway.
 impl State {
     /// The kernel is filling pages of a file.
-    pub fn note_fill(&mut self, ino: u64) {
+    pub(super) fn note_fill(&mut self, ino: u64) {
         if let Some(filled) = &mut self.pages.filled
             && let Some(object) = self.tables.object(ino)
         {

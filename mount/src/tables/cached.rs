@@ -80,7 +80,7 @@ pub struct Cached {
     pub is_written: bool,
     /// `FopReply::others` from before its pages were dropped last; 0 if it is not known.
     others: u64,
-    /// The lease of its first open, until the pages are dropped. An open under a lease does not learn `others`.
+    /// A lease during which the pages were current. An open under a lease does not learn `others`.
     #[serde(skip)]
     lease: Option<LeaseId>,
     /// An open drops the pages alone.
@@ -106,10 +106,28 @@ impl Cached {
     }
 
     /// Takes the change counter from a reply, if a lease proves that nobody else has changed the file since its first open.
+    /// Takes the lease if the counter proves that.
     pub fn confirm(&mut self, heard: Heard) {
-        if self.others == 0 && self.lease.is_some() && self.lease == heard.lease() {
+        if self.others == 0 && self.is_covered_by(heard.lease()) {
             self.others = heard.others;
+        } else if self.has_counter() && self.others == heard.others {
+            self.lease = heard.lease().or(self.lease);
         }
+    }
+
+    /// Whether the pages are current for as long as this lease lasts.
+    pub fn is_covered_by(&self, lease: Option<LeaseId>) -> bool {
+        lease.is_some() && lease == self.lease
+    }
+
+    /// Whether the change counter of the pages is known.
+    pub fn has_counter(&self) -> bool {
+        self.others != 0
+    }
+
+    /// Whether a reply shows that another mount may have changed the file since its pages were dropped.
+    pub fn is_outdated_by(&self, heard: Heard) -> bool {
+        heard.others != 0 && heard.others != self.others
     }
 
     /// This mount changes its contents.

@@ -14,6 +14,8 @@ const GENERATION_SHIFT: u32 = 40;
 pub struct OpenFile {
     /// The object.
     pub object: ObjectRef,
+    /// Nothing can be written through it.
+    pub is_read_only: bool,
     /// O_APPEND: one write is one append.
     pub append: bool,
     /// O_DIRECT: answered when the brick has it.
@@ -32,6 +34,7 @@ impl OpenFile {
         let has = |flag: i32| flags & flag == flag;
         OpenFile {
             object,
+            is_read_only: flags & libc::O_ACCMODE == libc::O_RDONLY,
             append: has(libc::O_APPEND),
             direct: has(libc::O_DIRECT),
             sync: has(libc::O_SYNC) || has(libc::O_DSYNC),
@@ -155,11 +158,19 @@ mod tests {
     fn flags_of_open_are_understood() {
         let object = ObjectRef { gfid: Gfid::ROOT, home: SetId(0) };
         let opener = Caller { uid: 5, gid: 6, pid: 0 };
-        let plain = OpenFile { object, append: false, direct: false, sync: false, is_local: false, opener };
+        let plain = OpenFile {
+            object,
+            is_read_only: false,
+            append: false,
+            direct: false,
+            sync: false,
+            is_local: false,
+            opener,
+        };
         assert_eq!(OpenFile::new(object, libc::O_RDWR | libc::O_CREAT, opener), plain);
-        assert_eq!(OpenFile::new(object, libc::O_APPEND, opener), OpenFile { append: true, ..plain });
+        assert_eq!(OpenFile::new(object, libc::O_WRONLY | libc::O_APPEND, opener), OpenFile { append: true, ..plain });
         for flag in [libc::O_SYNC, libc::O_DSYNC] {
-            assert_eq!(OpenFile::new(object, flag, opener), OpenFile { sync: true, ..plain });
+            assert_eq!(OpenFile::new(object, libc::O_WRONLY | flag, opener), OpenFile { sync: true, ..plain });
         }
     }
 }

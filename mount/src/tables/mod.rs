@@ -11,9 +11,12 @@
 //! file nothing that is told of other files holds for any time, except under a lease (`state::timeouts`).
 
 pub mod appends;
+mod asked;
 pub mod cached;
 pub mod contents;
 pub mod copy_up;
+pub mod databases;
+mod descriptors;
 pub mod dir_stream;
 mod dir_window;
 pub mod exclusive;
@@ -27,6 +30,7 @@ mod names;
 pub mod permit;
 pub mod pins;
 pub mod private;
+pub mod readers;
 pub mod release_queue;
 pub mod saved;
 mod settled;
@@ -36,9 +40,10 @@ pub mod versions;
 pub mod vouched;
 pub mod xattr_names;
 
-use crate::cache::{Cache, LeaseId};
+use crate::cache::Cache;
 use crate::consistency::Consistency;
 use crate::ledger::marks;
+pub use asked::Asked;
 use brickfs_common::attr::{Attr, Kind, SetAttr, without_suidgid};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
@@ -59,33 +64,11 @@ use versions::{CachedVersion, Version};
 /// A longer path is reported without its beginning.
 const PATH_DEPTH_MAX: usize = 64;
 
-/// When a question was asked: what its answer says held at that time or later.
-#[derive(Clone, Copy, Debug)]
-pub struct Asked {
-    clock: u64,
-    /// By the wall.
-    pub at: Instant,
-    /// The lease that covers the attributes in the answer.
-    pub lease: Option<LeaseId>,
-    /// The answer shows the mount's queued changes, which the servers may lack.
-    pub is_predicted: bool,
-}
-
-impl Asked {
-    /// The stamp of an answer under this lease.
-    pub fn under(self, lease: Option<LeaseId>) -> Asked {
-        Asked { lease, ..self }
-    }
-
-    /// The stamp of a predicted answer.
-    pub fn predicted(self) -> Asked {
-        Asked { is_predicted: true, ..self }
-    }
-}
-
 /// See the module.
 pub struct Tables {
     pub shown_times: shown_times::ShownTimes,
+    pub readers: readers::Readers,
+    pub databases: databases::Databases,
     inodes: InodeTable,
     cache: Cache,
     dentries: Dentries,
@@ -124,6 +107,8 @@ impl Tables {
         let ttl = consistency.timeout();
         Tables {
             shown_times: Default::default(),
+            readers: Default::default(),
+            databases: Default::default(),
             inodes: InodeTable::new(root),
             cache: Cache::new(root.gfid, ttl),
             dentries: Dentries::default(),
@@ -166,6 +151,8 @@ impl Tables {
             inode.size.tell(attr.size);
             std::mem::take(&mut inode.has_old_acl)
         });
+        self.readers.note_size(&attr.gfid, attr.size);
+        name.into_iter().for_each(|name| self.databases.note_name(ino, name));
         let ttl = if gives_rights(attr) || has_old_acl { Duration::ZERO } else { self.remaining(asked, now) };
         if let Some((_, name)) = name.filter(|_| attr.kind == Kind::Directory) {
             self.name_directory(ino, name);
@@ -567,6 +554,7 @@ impl Tables {
         self.forgotten_at = self.forgotten_at.max(inode.changed_at);
         self.nameless.remove(&ino);
         self.shown_times.forget(ino);
+        self.databases.forget(ino);
         if self.dir_names.remove(&ino).is_some() && self.dir_names.len() < self.dir_names.capacity() / 8 {
             self.dir_names.shrink_to(self.dir_names.len() * 2);
         }

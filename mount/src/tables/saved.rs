@@ -18,7 +18,7 @@ pub struct SavedTables {
     shown_times: ShownTimes,
     nameless: HashMap<u64, Attr>,
     dir_names: HashMap<u64, Arc<[u8]>>,
-    /// What the kernel of a loose mount may still have cached.
+    /// What the kernel of a loose mount may still have cached, and the files that databases share memory through.
     told: Vec<ToldFile>,
 }
 
@@ -27,7 +27,9 @@ impl Tables {
         // No `..`: a new field needs a decision.
         #[rustfmt::skip]
         let Tables {
-            shown_times, inodes, dentries, nameless, dir_names, told, ttl,
+            shown_times, inodes, dentries, nameless, dir_names, told, ttl, databases,
+            // The successor rebuilds this from the records.
+            readers: _,
             // Caches, the count of changes that orders running requests, and an option.
             cache: _, habits: _, made: _, clock: _, forgotten_at: _, merge_window: _,
         } = self;
@@ -41,14 +43,19 @@ impl Tables {
             shown_times: shown_times.clone(),
             nameless: nameless.clone(),
             dir_names: dir_names.clone(),
-            told: told.recent(now, *ttl).cloned().collect(),
+            told: told.recent(now, *ttl).cloned().chain(databases.names()).collect(),
         }
     }
 
     /// To be called after the inodes are read from the ledger.
     pub fn restore(&mut self, saved: SavedTables, now: Instant) {
         let SavedTables { salt, inodes, shown_times, nameless, dir_names, told } = saved;
-        told.into_iter().for_each(|file| self.told.note(file, now, self.ttl));
+        for file in told {
+            if let Some(name) = file.name.as_ref().filter(|_| self.inodes.get(file.ino).is_some()) {
+                self.databases.note_name(file.ino, (file.parent, name));
+            }
+            self.told.note(file, now, self.ttl);
+        }
         (self.dentries.salt, self.shown_times, self.nameless, self.dir_names) =
             (salt, shown_times, nameless, dir_names);
         for (ino, saved, is_named) in inodes {

@@ -9,7 +9,7 @@ use brickfs_common::fop::RenameFlags;
 fn a_file_that_is_held_is_opened_without_asking() {
     let rig = Rig::new();
     let (ino, handle) = rig.open_file(7);
-    assert!(rig.open(ino, libc::O_RDONLY).take().unwrap().is_read_only);
+    assert!(rig.open(ino, libc::O_RDONLY).take().unwrap().file.is_read_only);
     rig.release(ino, handle);
     let truncating = rig.open(ino, libc::O_RDWR | libc::O_TRUNC);
     assert!(!truncating.is_there());

@@ -35,7 +35,7 @@ fn try_upgrade(point: &Path) -> anyhow::Result<Ran> {
     run(Command::new(program("brickfs")?).arg("--upgrade").arg(point))
 }
 
-fn upgrade(mount: &Mount) -> anyhow::Result<()> {
+pub fn upgrade(mount: &Mount) -> anyhow::Result<()> {
     let before = mount.process()?;
     let printed = try_upgrade(mount.path())?.ok().with_context(|| mount.log())?;
     say(printed.trim());
