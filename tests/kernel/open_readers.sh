@@ -21,9 +21,11 @@ within() {
 ask() {
   local line
   printf '%s\n' "$@" 'help quit' >&"${reader[1]}"
-  while read -r line <&"${reader[0]}" && [[ $line != quit* ]]; do
+  while read -r -t 60 line <&"${reader[0]}"; do
+    [[ $line != quit* ]] || return 0
     [[ $line != ????????:* ]] || echo "${line:10:48}"
   done
+  return 1
 }
 
 # shows HEX COMMAND: the command dumps bytes, and all have this value.
@@ -60,7 +62,7 @@ done
 
 echo "[$SECONDS s] rewrite a file that is open and mapped"
 rewrite 11
-coproc reader { xfs_io -r /mnt/reader/file 2>/tmp/xfs_io.log; }
+coproc reader { stdbuf -oL xfs_io -r /mnt/reader/file 2>/tmp/xfs_io.log; }
 ask 'mmap -r 0 64k'
 shows 11 'mread -v 8k 16'
 shows 11 'pread -qv 16k 16'

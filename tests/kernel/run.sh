@@ -11,7 +11,7 @@
 set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C
 
-tools=(bash busybox dd flock mkfs.ext4 mkfs.xfs setpriv xfs_io)
+tools=(bash busybox dd flock mkfs.ext4 mkfs.xfs setpriv stdbuf xfs_io)
 modules=(virtio_pci virtio_blk crc32c_generic ext4 fuse xfs)
 guest_timeout_s=1800
 
@@ -95,6 +95,7 @@ build_root() {
   for name in "$programs"/{brickd,brickfs,brickctl} "${tools[@]}"; do
     add_program "$name"
   done
+  cp /usr/libexec/coreutils/libstdbuf.so "$root/bin/"
   for name in "${modules[@]}"; do
     add_module "$name"
   done

@@ -104,7 +104,7 @@ impl Fs {
     /// Drops the pages of a file that is open for reading, if another mount has changed it. A later tick repeats a failed check.
     async fn check_open_file(self: Arc<Self>, object: ObjectRef, began: Instant) {
         if let Ok(answered) = self.call(Caller::default(), Fop::GetAttr { object }).await {
-            wait_for(self.with(|state| state.drop_outdated_pages(&answered))).await;
+            wait_for(self.with(|state| state.apply_check(&answered))).await;
         }
         self.with(|state| state.tables.readers.end_check(object, began));
     }

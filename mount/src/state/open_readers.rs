@@ -14,8 +14,8 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use std::time::{Duration, Instant};
 
-/// The time between two checks of a file without a lease. A tick and a round trip add to it.
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The least time between two checks of a file without a lease, which makes every second tick check it.
+const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 /// A file that was opened under a lease is checked once after this time. That fetches its change counter, without which
 /// its pages would not outlive the lease.
 const COUNTER_DELAY: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ impl State {
         self.pages.of(gfid).filter(|_| self.tables.readers.is_watched(gfid))
     }
 
-    /// The files whose attributes have to be fetched for `drop_outdated_pages`.
+    /// The files whose attributes have to be fetched for `apply_check`.
     pub fn begin_checks(&mut self, now: Instant) -> Vec<ObjectRef> {
         let (readers, cache) = self.tables.readers_and_cache();
         readers.begin_checks(now, |gfid| match self.pages.of(&gfid)? {
@@ -34,8 +34,14 @@ impl State {
         })
     }
 
+    /// Handles the reply to a check. Returns the end of its drop.
+    pub fn apply_check(&mut self, answered: &Answered) -> Option<Pending<()>> {
+        let (attr, now) = (answered.attr().ok()?, self.now());
+        self.tables.readers.note_check(&attr.gfid, attr.size, now).then(|| self.drop_outdated_pages(answered))?
+    }
+
     /// Drops the pages of a watched file if a server's reply shows that they may be outdated. Returns the end of that.
-    pub fn drop_outdated_pages(&mut self, answered: &Answered) -> Option<Pending<()>> {
+    fn drop_outdated_pages(&mut self, answered: &Answered) -> Option<Pending<()>> {
         let gfid = answered.attr().ok()?.gfid;
         self.watched_pages(&gfid)?;
         let heard = self.hear(answered);
@@ -72,7 +78,7 @@ impl State {
     pub fn end_fill(&mut self, ino: u64, at: (u64, u32), length: usize, began: u64) -> Result<(), Errno> {
         let Some(object) = self.tables.object(ino) else { return Ok(()) };
         let is_crossed = self.pages.is_due(ino) || self.tables.readers.changes(&object.gfid) != began;
-        match self.tables.readers.end_fill(&object.gfid, at, length, is_crossed) {
+        match self.tables.readers.end_fill(&object.gfid, at, length, is_crossed, self.host.now()) {
             Fill::Answer => {}
             Fill::Shorten => self.tables.ends_at(ino, at.0 + length as u64),
             Fill::Refuse => return Err(Errno::EINTR),

@@ -304,8 +304,7 @@ impl State {
     pub fn begin_store(&mut self, gfid: Gfid, size: KernelSize, last: LastByte) -> bool {
         let is_current = self.tables.kernel_size(&gfid) == Some(size);
         if is_current {
-            self.tables.readers.note_size(&gfid, last.offset + 1);
-            self.tables.readers.note_change(&gfid);
+            self.tables.readers.note_store(&gfid, last.offset);
         }
         is_current
     }

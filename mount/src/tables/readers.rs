@@ -18,6 +18,8 @@ const CHECKS_MAX: usize = 256;
 const REFUSED_MAX: usize = 256;
 /// The kernel fills more than this at once only when it reads ahead, unless its pages are larger.
 const PAGE_BYTES: u32 = 4096;
+/// The time that a program gets to wake up and apply the end of file in a short read. The kernel does not report that.
+const SHORTENING: Duration = Duration::from_millis(100);
 
 struct File {
     object: ObjectRef,
@@ -27,13 +29,19 @@ struct File {
     checked: Option<Instant>,
     /// The kernel's size of the file is at most this.
     size_max: u64,
-    /// The reads that `end_fill` has refused, and that the kernel is about to repeat.
+    /// The pages that the kernel has without their data, mostly because `end_fill` has refused a read. It does not read them ahead.
     refused: Vec<Range<u64>>,
     has_dropped_pages: bool,
     /// The size that the kernel was told last.
     size: u64,
+    /// The size in the last attributes, including those of a check.
+    heard: u64,
     /// Counts what makes the kernel ignore the end of file in a read that is on its way.
     changes: u64,
+    /// When a short read was last answered with `Fill::Shorten`.
+    shortened: Option<Instant>,
+    /// Its last check could not drop the pages, so the next tick repeats it.
+    is_postponed: bool,
 }
 
 impl File {
@@ -72,7 +80,10 @@ impl Readers {
             refused: Vec::new(),
             has_dropped_pages: false,
             size,
+            heard: size,
             changes: 0,
+            shortened: None,
+            is_postponed: false,
         });
         *(if is_read_only { &mut file.readers } else { &mut file.writers }) += 1;
     }
@@ -97,8 +108,20 @@ impl Readers {
     /// The kernel is told a size, which it may ignore.
     pub fn note_size(&mut self, gfid: &Gfid, size: u64) {
         if let Some(file) = self.files.get_mut(gfid) {
-            file.changes += u64::from(file.size != size);
-            (file.size, file.size_max) = (size, file.size_max.max(size));
+            if file.size != size {
+                file.changes += 1;
+                file.refused.clear();
+            }
+            (file.size, file.heard, file.size_max) = (size, size, file.size_max.max(size));
+        }
+    }
+
+    /// The kernel gets a size by a store of the last byte, which leaves the rest of that page without data.
+    pub fn note_store(&mut self, gfid: &Gfid, offset: u64) {
+        self.note_size(gfid, offset + 1);
+        self.note_change(gfid);
+        if let Some(file) = self.files.get_mut(gfid).filter(|file| file.refused.len() < REFUSED_MAX) {
+            file.refused.push(offset - offset % u64::from(PAGE_BYTES)..offset + 1);
         }
     }
 
@@ -114,7 +137,10 @@ impl Readers {
 
     /// The pages of a watched file are about to be dropped.
     pub fn note_drop(&mut self, gfid: &Gfid) {
-        self.files.entry(*gfid).and_modify(|file| file.has_dropped_pages = true);
+        if let Some(file) = self.files.get_mut(gfid) {
+            file.has_dropped_pages = true;
+            file.refused.clear();
+        }
     }
 
     /// Whether the kernel may have ignored a size of a watched file because of `note_drop`.
@@ -129,7 +155,8 @@ impl Readers {
         for (index, (gfid, file)) in self.files.range_mut((start, Bound::Unbounded)).take(VISITS_MAX).enumerate() {
             self.visited = (index + 1 == VISITS_MAX).then_some(*gfid);
             let checked = file.checked.filter(|_| file.is_watched());
-            due.extend(checked.and_then(|at| Some((at, at + interval(*gfid)?, file.object))).filter(|it| it.1 <= now));
+            let is_due = |at: &Instant| interval(*gfid).is_some_and(|time| file.is_postponed || *at + time <= now);
+            due.extend(checked.filter(is_due).map(|at| (at, file.object)));
         }
         // If a set has more files than checks, they take turns.
         due.sort_by_key(|(checked, ..)| *checked);
@@ -138,11 +165,20 @@ impl Readers {
             let checks = self.checks.entry(object.home).or_default();
             if *checks < CHECKS_MAX {
                 *checks += 1;
-                self.files.entry(object.gfid).and_modify(|file| file.checked = None);
+                self.files.entry(object.gfid).and_modify(|file| (file.checked, file.is_postponed) = (None, false));
                 begun.push(object);
             }
         }
         begun
+    }
+
+    /// A check has found this size. Returns whether it may drop the pages. If a short read has just been answered, the next tick
+    /// repeats the check instead: a drop would make the kernel ignore that read's end of file, and the program would get zeros.
+    pub fn note_check(&mut self, gfid: &Gfid, size: u64, now: Instant) -> bool {
+        let Some(file) = self.files.get_mut(gfid) else { return false };
+        file.heard = size;
+        file.is_postponed = file.shortened.is_some_and(|at| now < at + SHORTENING);
+        !file.is_postponed
     }
 
     /// Ends a check, whatever its result.
@@ -157,12 +193,23 @@ impl Readers {
     /// If another mount has truncated the file, the read is short. The kernel fills the rest with zeros, and shortens the file.
     /// But it keeps the old size if a notice, attributes or another short read have crossed the request, and programs then get
     /// the zeros. So such a read is refused. The kernel hides the error of a read-ahead, and asks again for one page at a time.
-    pub fn end_fill(&mut self, gfid: &Gfid, (offset, size): (u64, u32), length: usize, is_crossed: bool) -> Fill {
+    /// The program waits for that read, so it cannot cross it with another request.
+    ///
+    /// A single page that ends where the file is known to end is not refused. The kernel may not be reading ahead, as for a
+    /// mapping with `MADV_RANDOM`, and would then fail the program.
+    pub fn end_fill(
+        &mut self,
+        gfid: &Gfid,
+        (offset, size): (u64, u32),
+        length: usize,
+        is_crossed: bool,
+        now: Instant,
+    ) -> Fill {
         let end = offset.saturating_add(length as u64);
         let is_truncated = |file: &&mut File| file.is_watched() && length < size as usize && end < file.size_max;
         let Some(file) = self.files.get_mut(gfid).filter(is_truncated) else { return Fill::Answer };
         let is_repeated = file.refused.iter().any(|refused| refused.contains(&offset));
-        if !is_repeated && size > PAGE_BYTES && file.refused.len() < REFUSED_MAX {
+        if !is_repeated && (size > PAGE_BYTES || end != file.heard) && file.refused.len() < REFUSED_MAX {
             file.refused.push(offset..offset.saturating_add(size.into()));
             return Fill::Refuse;
         }
@@ -170,7 +217,7 @@ impl Readers {
             return Fill::Refuse;
         }
         (file.size, file.size_max, file.changes) = (end, end, file.changes + 1);
-        file.refused.clear();
+        file.shortened = Some(now);
         Fill::Shorten
     }
 }
@@ -204,12 +251,45 @@ mod tests {
     fn a_read_that_finds_a_truncation_is_refused_if_the_kernel_might_ignore_it() {
         let (mut readers, file) = (Readers::default(), descriptor(1, 0, libc::O_RDONLY));
         readers.opened(file, 50_000, Instant::now());
-        let mut fill = |at, length, is_crossed| readers.end_fill(&file.object.gfid, at, length, is_crossed);
+        let mut fill =
+            |at, length, is_crossed| readers.end_fill(&file.object.gfid, at, length, is_crossed, Instant::now());
         assert_eq!(fill((0, 65_536), 50_000, true), Fill::Answer);
         assert_eq!([fill((0, 32_768), 5_000, false), fill((32_768, 32_768), 0, false)], [Fill::Refuse; 2]);
         assert_eq!([fill((0, 4_096), 4_096, true), fill((4_096, 4_096), 904, false)], [Fill::Answer, Fill::Shorten]);
         assert_eq!(fill((0, 8_192), 5_000, true), Fill::Answer);
         assert_eq!(fill((0, 4_096), 100, false), Fill::Shorten);
         assert_eq!([fill((0, 4_096), 10, true), fill((0, 4_096), 10, false)], [Fill::Refuse, Fill::Shorten]);
+    }
+
+    #[test]
+    fn a_check_just_after_a_short_read_is_left_to_the_next_tick() {
+        let (mut readers, file, opened) = (Readers::default(), descriptor(1, 0, libc::O_RDONLY), Instant::now());
+        let (gfid, interval) = (file.object.gfid, Duration::from_secs(1));
+        readers.opened(file, 50_000, opened);
+        let (first, second) = (opened + interval, opened + interval + SHORTENING);
+        for (now, is_postponed) in [(first, true), (second, false)] {
+            assert_eq!(readers.begin_checks(now, |_| Some(interval)), [file.object]);
+            if now == first {
+                let fills = [(); 2].map(|()| readers.end_fill(&gfid, (0, 4_096), 100, false, now));
+                assert_eq!(fills, [Fill::Refuse, Fill::Shorten]);
+            }
+            assert_eq!(readers.note_check(&gfid, 100, now), !is_postponed);
+            readers.end_check(file.object, now);
+        }
+        assert_eq!(readers.begin_checks(second + SHORTENING, |_| Some(interval)), []);
+    }
+
+    #[test]
+    fn a_short_read_of_one_page_is_refused_unless_the_program_may_be_waiting_for_it() {
+        let (mut readers, file, now) = (Readers::default(), descriptor(1, 0, libc::O_RDONLY), Instant::now());
+        let gfid = file.object.gfid;
+        readers.opened(file, 0, now);
+        readers.note_store(&gfid, 50_000);
+        assert_eq!(readers.end_fill(&gfid, (49_152, 4_096), 0, false, now), Fill::Shorten);
+        assert_eq!(readers.end_fill(&gfid, (12_288, 4_096), 0, false, now), Fill::Refuse);
+        readers.note_drop(&gfid);
+        assert_eq!(readers.end_fill(&gfid, (12_288, 4_096), 0, false, now), Fill::Refuse);
+        readers.note_check(&gfid, 100, now);
+        assert_eq!(readers.end_fill(&gfid, (0, 4_096), 100, false, now), Fill::Shorten);
     }
 }
