@@ -351,7 +351,7 @@ pub trait UsageStore {
     fn usage(&mut self) -> (Totals, bool);
     /// What one object adds to that.
     fn usage_of(&mut self, gfid: &Gfid) -> Option<(Project, Usage)>;
-    /// Up to so many orphans, without reading the disk.
+    /// Up to so many orphans, without reading the disk. The stripe parts that older releases kept among them are left out.
     fn some_orphans(&self, count: usize) -> Vec<Gfid>;
     /// Whether the usage includes every object, even if some files count an estimate.
     fn has_counted_objects(&self) -> bool;

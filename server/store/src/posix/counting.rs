@@ -258,7 +258,7 @@ impl UsageStore for PosixStore {
     }
 
     fn some_orphans(&self, count: usize) -> Vec<Gfid> {
-        self.orphaned.iter().take(count).copied().collect()
+        self.orphaned.iter().take(count).filter(|gfid| !self.is_striped || piece_of(**gfid) == 0).copied().collect()
     }
 
     fn has_counted_objects(&self) -> bool {

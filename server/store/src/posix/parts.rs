@@ -71,3 +71,23 @@ pub(super) fn unfile(store: &mut PosixStore, gfid: &Gfid) -> Result<(), Errno> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::mount_record::tests::{open, scratch};
+    use crate::usage::UsageStore as _;
+    use brickfs_common::ids::Gfid;
+    use brickfs_common::stripes::with_piece;
+
+    #[test]
+    fn quotas_do_not_take_an_unfiled_part_for_a_deleted_file() {
+        let brick = scratch("unfiled-part");
+        let mut store = open(&brick);
+        let [file, part] = [0, 1].map(|piece| with_piece(Gfid([7; 16]), piece));
+        store.orphaned.extend([file, part]);
+        assert_eq!(store.some_orphans(9), [file, part]);
+        store.is_striped = true;
+        assert_eq!(store.some_orphans(9), [file]);
+        std::fs::remove_dir_all(brick).unwrap();
+    }
+}
