@@ -171,3 +171,28 @@ fn saving_through_a_temporary_name_needs_room_for_only_two_versions() {
         Ok(())
     });
 }
+
+#[test]
+fn a_save_waits_for_the_space_of_a_version_that_was_just_closed_or_is_striped() {
+    // Groups, stripes and replicas.
+    for (groups, shape) in [(1, (1, 1)), (2, (1, 1)), (1, (2, 1))] {
+        case(MOUNT, |case| {
+            let pool = Pool::start_striped(case, 1, groups, shape)?;
+            let mount = pool.mount("mount")?;
+            let dir = mount.path().join("home");
+            fs::create_dir(&dir)?;
+            pool.volume("quota", &["set", "/home", "--bytes", "15MiB"])?.ok()?;
+            fs::write(dir.join("state"), vec![1; 6 << 20])?;
+            for round in 0..2 {
+                // Unlike a reader under a lease, a writer is known to the servers.
+                let old = File::options().write(true).open(dir.join("state"))?;
+                let temporary = dir.join(format!("state.{round}"));
+                let mut file = File::create(&temporary)?;
+                file.write_all(&vec![1; 6 << 20]).with_context(|| format!("round {round} of {groups} x {shape:?}"))?;
+                fs::rename(&temporary, dir.join("state"))?;
+                drop(old);
+            }
+            mount.unmount()
+        });
+    }
+}

@@ -11,6 +11,8 @@ use tokio::time::Instant;
 
 /// How long the result of a survey is used. Without this, an idle set would spend its slack on a quota that is long full.
 const SURVEY_LASTS: Duration = Duration::from_secs(1);
+/// The same while a change waits for space to be freed.
+const FREEING_LASTS: Duration = Duration::from_millis(100);
 /// Longer than a survey takes and then lasts.
 const RESERVATION_LASTS: Duration = Duration::from_secs(3);
 
@@ -20,6 +22,8 @@ pub struct Start {
     number: u64,
     grown: Usage,
     reserved: Usage,
+    /// Whether any set was about to free space (`freeing`). The sets are asked only after a change did not fit.
+    is_freeing: Option<bool>,
 }
 
 struct Survey {
@@ -35,6 +39,8 @@ pub enum Decision {
     Allow,
     /// The change waits for the next survey.
     Survey,
+    /// The change does not fit, but space may be freed soon. No survey is needed yet.
+    Wait,
     Refuse,
 }
 
@@ -47,6 +53,8 @@ pub struct Allowance {
     reservation: Option<(Usage, Instant)>,
     /// A request waits for the reservation, so the next survey renews it.
     is_awaited: bool,
+    /// A change has not fitted, and none has been counted since.
+    is_short: bool,
     survey: Option<Survey>,
 }
 
@@ -65,7 +73,12 @@ impl Allowance {
         };
         let (since, is_fresh) = (self.grown - survey.start.grown, survey.start.number >= fresh_from);
         if !limits.allow(survey.used + since, growth) {
-            return if is_fresh { Decision::Refuse } else { Decision::Survey };
+            self.is_short = true;
+            return match survey.start.is_freeing.filter(|_| is_fresh) {
+                Some(false) => Decision::Refuse,
+                Some(true) if survey.ended.elapsed() < FREEING_LASTS => Decision::Wait,
+                _ => Decision::Survey,
+            };
         }
         if (since + growth).is_within(slack + survey.start.reserved) {
             return Decision::Allow;
@@ -75,6 +88,11 @@ impl Allowance {
         }
         self.is_awaited |= is_fresh;
         Decision::Survey
+    }
+
+    /// Whether the next survey has to know if space is being freed.
+    pub fn is_short(&self) -> bool {
+        self.is_short
     }
 
     /// The usage of all sets, if a recent survey shows it.
@@ -97,18 +115,19 @@ impl Allowance {
     /// Counts growth. Returns whether the next survey should begin now, so that no request has to wait for it.
     pub fn count(&mut self, slack: Usage, growth: Usage) -> bool {
         self.grown += growth;
+        self.is_short = false;
         self.survey.as_ref().is_some_and(|survey| {
             let since = self.grown - survey.start.grown;
             !(since + since).is_within(slack) || survey.ended.elapsed() > SURVEY_LASTS / 2
         })
     }
 
-    pub fn begin_survey(&mut self, number: u64) -> Start {
+    pub fn begin_survey(&mut self, number: u64, is_freeing: Option<bool>) -> Start {
         let reserved = if std::mem::take(&mut self.is_awaited) { self.reserved() } else { Usage::NONE };
         if reserved != Usage::NONE {
             self.reservation = Some((self.grown + reserved, Instant::now()));
         }
-        Start { number, grown: self.grown, reserved }
+        Start { number, grown: self.grown, reserved, is_freeing }
     }
 
     pub fn end_survey(&mut self, mut start: Start, used: Usage) {
@@ -132,7 +151,7 @@ mod tests {
     const QUOTA: (Limits, Usage) = (Limits { bytes: Some(100), inodes: None }, Usage { bytes: 10, inodes: u64::MAX });
 
     fn survey(allowance: &mut Allowance, number: u64, used: u64) {
-        let start = allowance.begin_survey(number);
+        let start = allowance.begin_survey(number, Some(false));
         allowance.end_survey(start, bytes(used));
     }
 
@@ -173,5 +192,19 @@ mod tests {
             tokio::time::sleep(SURVEY_LASTS).await;
         }
         assert_eq!(allowance.reserved(), Usage::NONE);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_is_refused_only_when_no_set_is_freeing_space() {
+        let mut allowance = Allowance::default();
+        let mut decide = |number, is_freeing| {
+            let start = allowance.begin_survey(number, is_freeing);
+            allowance.end_survey(start, bytes(99));
+            allowance.decide(QUOTA, bytes(5), 1)
+        };
+        assert_eq!([decide(1, None), decide(2, Some(false))], [Decision::Survey, Decision::Refuse]);
+        assert_eq!(decide(3, Some(true)), Decision::Wait);
+        tokio::time::sleep(FREEING_LASTS).await;
+        assert_eq!(allowance.decide(QUOTA, bytes(5), 1), Decision::Survey);
     }
 }

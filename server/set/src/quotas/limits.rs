@@ -17,8 +17,18 @@ use tokio::time::Instant;
 
 /// Most requests whose first check is remembered.
 const ASKERS_MAX: usize = 32_768;
+/// A request waits for space to be freed for at most this long, however many further files are deleted meanwhile.
+const FREEING_WAIT_MAX: Duration = Duration::from_secs(8);
 /// A survey does not wait for a set for this long after it has failed to answer.
 const SKIP_SILENT_FOR: Duration = Duration::from_secs(3);
+
+/// A request that has had to wait.
+#[derive(Clone, Copy)]
+struct Asker {
+    /// The first survey that begins after its arrival.
+    fresh_from: u64,
+    arrived: Instant,
+}
 
 #[derive(Default)]
 pub(super) struct State {
@@ -27,8 +37,7 @@ pub(super) struct State {
     wanted: BTreeSet<Project>,
     surveys_begun: u64,
     is_surveying: bool,
-    /// For each request that has had to wait, the first survey that begins after its arrival.
-    askers: HashMap<(ClientId, u64), u64>,
+    askers: HashMap<(ClientId, u64), Asker>,
     /// The last figures of the other sets, which count while they do not answer.
     reported: BTreeMap<(Project, SetId), Usage>,
     silent: BTreeMap<SetId, Instant>,
@@ -69,9 +78,12 @@ pub fn reserved(set: &SetEngine, project: Project) -> Usage {
     set.quotas.limits.allowances.get(&project).map_or(Usage::NONE, Allowance::reserved)
 }
 
-/// Treats the next change of this request as newly arrived. Calls from other sets all have the same request number.
+/// Makes the next change of this request need a new survey. Calls from other sets all have the same request number, so one
+/// that comes soon after another shares its wait for freed space.
 pub fn forget(set: &mut SetEngine, client: ClientId, request: u64) {
-    set.quotas.limits.askers.remove(&(client, request));
+    let State { askers, surveys_begun, .. } = &mut set.quotas.limits;
+    let recent = askers.remove(&(client, request)).filter(|asker| asker.arrived.elapsed() < 2 * FREEING_WAIT_MAX);
+    askers.extend(recent.map(|asker| ((client, request), Asker { fresh_from: *surveys_begun + 1, ..asker })));
 }
 
 /// Whether the caller has to start a task that calls `begin_survey` until there is none.
@@ -85,15 +97,31 @@ pub fn end_surveyor(set: &mut SetEngine) {
     set.quotas.limits.is_surveying = false;
 }
 
-/// Begins a survey, if one is wanted.
-pub fn begin_survey(set: &mut SetEngine) -> Option<Survey> {
+/// The wanted quotas that a change has not fitted into.
+pub fn short_quotas(set: &SetEngine) -> Vec<Project> {
+    let State { allowances, wanted, .. } = &set.quotas.limits;
+    wanted.iter().copied().filter(|project| allowances.get(project).is_some_and(Allowance::is_short)).collect()
+}
+
+/// Whether a set has lately failed to answer.
+pub fn is_silent(set: &SetEngine, other: SetId) -> bool {
+    set.quotas.limits.silent.get(&other).is_some_and(|since| since.elapsed() < SKIP_SILENT_FOR)
+}
+
+/// Begins a survey, if one is wanted. `freeing` says for each of the `short_quotas` whether another set is about to free
+/// space. The sets have to be asked that before their usage, or the space could be freed between the two answers.
+pub fn begin_survey(set: &mut SetEngine, freeing: &BTreeMap<Project, bool>) -> Option<Survey> {
     if set.quotas.limits.wanted.is_empty() {
         return None;
     }
     let own = usage(set).0;
+    let freeing_here = if freeing.is_empty() { BTreeSet::new() } else { super::freeing::quotas(set) };
     let State { allowances, wanted, surveys_begun, silent, .. } = &mut set.quotas.limits;
     *surveys_begun += 1;
-    let begin = |project| (project, allowances.entry(project).or_default().begin_survey(*surveys_begun));
+    let begin = |project| {
+        let is_freeing = freeing.get(&project).map(|elsewhere| *elsewhere || freeing_here.contains(&project));
+        (project, allowances.entry(project).or_default().begin_survey(*surveys_begun, is_freeing))
+    };
     silent.retain(|_, since| since.elapsed() < SKIP_SILENT_FOR);
     let starts = std::mem::take(wanted).into_iter().map(begin).collect();
     Some(Survey { starts, own, skipped: silent.keys().copied().collect() })
@@ -116,6 +144,12 @@ pub fn end_survey(set: &mut SetEngine, survey: Survey, answers: &[(SetId, Option
     }
 }
 
+/// Makes the survey of a volume's only set.
+fn survey_alone(set: &mut SetEngine) {
+    let freeing = short_quotas(set).into_iter().map(|project| (project, false)).collect();
+    begin_survey(set, &freeing).into_iter().for_each(|survey| end_survey(set, survey, &[]));
+}
+
 /// Asks for the surveys that `free_bytes` needs. Overwrites cause none by themselves.
 pub fn refresh(set: &mut SetEngine, project: Project) {
     let super::QuotaState { table, limits: state, .. } = &mut set.quotas;
@@ -125,7 +159,7 @@ pub fn refresh(set: &mut SetEngine, project: Project) {
         }
     }
     if set.quotas.sets == 1 {
-        begin_survey(set).into_iter().for_each(|survey| end_survey(set, survey, &[]));
+        survey_alone(set);
     }
 }
 
@@ -146,27 +180,29 @@ pub struct QuotaLimits;
 impl Rule for QuotaLimits {
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
         let (Some(author), Some((project, growth))) = (change.author(), growth_of(set, change)?) else { return Ok(()) };
-        let asker = (author.client, author.request);
+        let request = (author.client, author.request);
         let state = &set.quotas.limits;
-        let fresh_from = state.askers.get(&asker).copied().unwrap_or(state.surveys_begun + 1);
-        // A single set surveys at once: for the usage, and then perhaps for a reservation.
-        for _ in 0..3 {
-            let mut decision = decide(set, project, growth, fresh_from, Usage::NONE);
+        let new = Asker { fresh_from: state.surveys_begun + 1, arrived: Instant::now() };
+        let asker = state.askers.get(&request).copied().unwrap_or(new);
+        // A single set surveys at once: for the usage, and then perhaps for a reservation or before a refusal.
+        for _ in 0..4 {
+            let mut decision = decide(set, project, growth, asker, Usage::NONE);
             if decision == Decision::Refuse && allow_overdraft(set, change) {
-                decision = decide(set, project, growth, fresh_from, QUOTA_OVERDRAFT);
+                decision = decide(set, project, growth, asker, QUOTA_OVERDRAFT);
             }
             match decision {
                 Decision::Allow => return Ok(()),
                 Decision::Refuse => return Err(Errno::EDQUOT.into()),
+                Decision::Wait => break,
                 Decision::Survey if set.quotas.sets > 1 => break,
-                Decision::Survey => begin_survey(set).into_iter().for_each(|survey| end_survey(set, survey, &[])),
+                Decision::Survey => survey_alone(set),
             }
         }
         let askers = &mut set.quotas.limits.askers;
         if askers.len() >= ASKERS_MAX {
             askers.clear();
         }
-        askers.insert(asker, fresh_from);
+        askers.insert(request, asker);
         Err(Obstacle::Wait)
     }
 
@@ -187,7 +223,7 @@ fn limited(table: &Quotas, project: Project) -> impl Iterator<Item = (Project, L
     table.chain(project).map(|(project, quota)| (project, quota.limits)).filter(|it| it.1 != Limits::default())
 }
 
-fn decide(set: &mut SetEngine, project: Project, growth: Usage, fresh_from: u64, overdraft: Usage) -> Decision {
+fn decide(set: &mut SetEngine, project: Project, growth: Usage, asker: Asker, overdraft: Usage) -> Decision {
     let super::QuotaState { table, sets, limits: state, .. } = &mut set.quotas;
     let decide = |(project, limits): (Project, Limits)| {
         let slack = if *sets > 1 { limits.slack(*sets) } else { Limits::default().slack(1) };
@@ -195,7 +231,10 @@ fn decide(set: &mut SetEngine, project: Project, growth: Usage, fresh_from: u64,
             bytes: limits.bytes.map(|limit| limit.saturating_add(overdraft.bytes)),
             inodes: limits.inodes.map(|limit| limit.saturating_add(overdraft.inodes)),
         };
-        state.allowances.entry(project).or_default().decide((limits, slack), growth, fresh_from)
+        match state.allowances.entry(project).or_default().decide((limits, slack), growth, asker.fresh_from) {
+            Decision::Wait if asker.arrived.elapsed() >= FREEING_WAIT_MAX => Decision::Refuse,
+            decision => decision,
+        }
     };
     let decisions: Vec<Decision> = limited(table, project).map(decide).collect();
     if decisions.contains(&Decision::Refuse) {
@@ -205,6 +244,8 @@ fn decide(set: &mut SetEngine, project: Project, growth: Usage, fresh_from: u64,
             }
         }
         Decision::Refuse
+    } else if decisions.contains(&Decision::Wait) {
+        Decision::Wait
     } else if decisions.contains(&Decision::Survey) {
         state.wanted.extend(limited(table, project).map(|(project, _)| project));
         Decision::Survey

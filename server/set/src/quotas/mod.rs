@@ -5,12 +5,14 @@
 //! | `limits` | the rule that refuses growth beyond a limit |
 //! | `allowance` | how much the set may add to one quota before it has to ask the other sets |
 //! | `tags` | the rule that keeps renames within a quota, and the steps that give objects their project |
+//! | `freeing` | deleted files that are about to stop counting |
 //! | `listings` | the directories that are being tagged |
 //! | `lost` | the quotas whose directories are gone |
 //! | `outside_names` | files that have hard links outside their quota |
 //! | `replaced` | files that no longer count, although the brick still keeps them |
 
 mod allowance;
+pub mod freeing;
 pub mod limits;
 pub mod listings;
 pub mod lost;
@@ -41,6 +43,7 @@ pub(super) struct QuotaState {
     watch: lost::Watch,
     suspects: outside_names::Suspects,
     replaced: replaced::Replaced,
+    freeing: freeing::Freeing,
 }
 
 /// Gives a set the quotas of its volume.

@@ -15,17 +15,25 @@ const ORPHANS_MAX: usize = 4096;
 #[derive(Default)]
 pub(super) struct Replaced(BTreeMap<Gfid, (Option<TxId>, Project, Usage)>);
 
+/// The files that may have no name, each with the transaction that has parked it.
+pub(super) fn candidates(set: &SetEngine) -> Vec<(Option<TxId>, Gfid)> {
+    let orphans = set.store.some_orphans(ORPHANS_MAX).into_iter().map(|gfid| (None, gfid));
+    orphans.chain(set.held().parked_files().map(|(tx, gfid)| (Some(tx), gfid))).collect()
+}
+
+/// Whether the last `refresh` has found a file without a name or an opener.
+pub(super) fn is_closed(set: &SetEngine, gfid: &Gfid) -> bool {
+    set.quotas.replaced.0.contains_key(gfid)
+}
+
 /// Finds these files. Call it before the set's usage is read. Each is measured once, because it can no longer change.
 pub fn refresh(set: &mut SetEngine, context: &Context) {
     let known = std::mem::take(&mut set.quotas.replaced).0;
     if set.quotas.sets == 1 {
         return;
     }
-    let orphans = set.store.some_orphans(ORPHANS_MAX).into_iter().map(|gfid| (None, gfid));
-    let nameless = orphans.chain(set.held().parked_files().map(|(tx, gfid)| (Some(tx), gfid)));
     // A file that a mount has opened under a lease counts again once that mount has announced it.
-    let closed: Vec<(Option<TxId>, Gfid)> = nameless.filter(|(_, it)| !context.opens.counts.contains_key(it)).collect();
-    for (tx, gfid) in closed {
+    for (tx, gfid) in candidates(set).into_iter().filter(|(_, it)| !context.opens.counts.contains_key(it)) {
         let charge = match known.get(&gfid) {
             Some(&(of, project, usage)) if of == tx => Some((project, usage)),
             // After a disk error the file keeps counting.

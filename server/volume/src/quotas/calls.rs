@@ -9,7 +9,7 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::quota::{Project, Totals};
 use brickfs_jobs::JobKind;
 use brickfs_set::quotas::tags::{self, Queued};
-use brickfs_set::quotas::{limits, listings, replaced};
+use brickfs_set::quotas::{freeing, limits, listings, replaced};
 use brickfs_set::{SetEngine, Stop};
 use brickfs_store::limit::Limit;
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,8 @@ pub enum Call {
     TagDirectory { step: u64, dir: Gfid },
     /// Tags the set's entries of a directory whose names sort after `after`.
     TagEntries { step: u64, dir: Gfid, after: Vec<u8> },
+    /// Which of these quotas are about to get space back on the set. Since cluster version 10.
+    Freeing(Vec<Project>),
 }
 
 /// The answer to a `Call`.
@@ -43,6 +45,8 @@ pub enum Reply {
     Projects(Project, Project),
     /// To `TagEntries`: where to go on, unless all are tagged.
     Next(Option<Vec<u8>>),
+    /// To `Freeing`.
+    Freeing(Vec<Project>),
 }
 
 /// One set's share of quotas.
@@ -71,6 +75,13 @@ pub async fn serve(volume: &Volume, set: SetId, call: &Call) -> Result<Reply, St
             let (engine, context) = state.set_in_context(set)?;
             replaced::refresh(engine, &context);
             Ok(Reply::Usage(usage(engine, projects.as_deref())))
+        }
+        Call::Freeing(projects) => {
+            let mut state = volume.lock();
+            let (engine, context) = state.set_in_context(set)?;
+            replaced::refresh(engine, &context);
+            let found = freeing::quotas(engine);
+            Ok(Reply::Freeing(projects.iter().copied().filter(|project| found.contains(project)).collect()))
         }
         Call::Queued { step, done } => take_queued(volume, set, *step, *done).map(Reply::Queued),
         Call::TagDirectory { step, dir } => {

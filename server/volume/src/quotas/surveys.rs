@@ -10,10 +10,12 @@ use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::name::Name;
 use brickfs_common::quota::report::{QuotaReport, QuotaRow, QuotaState, Room};
 use brickfs_common::quota::{PATH_MAX_BYTES, Project, Quota, Quotas, Scope, Stage, Totals};
+use brickfs_common::versions::CLUSTER_VERSION_0_6;
 use brickfs_set::Stop;
 use brickfs_set::quotas::limits::{self, Survey};
 use brickfs_set::quotas::replaced;
 use futures::future::join_all;
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -27,11 +29,36 @@ async fn usage_of(volume: &Volume, set: SetId, projects: Option<Vec<Project>>) -
     }
 }
 
-fn begin(state: &mut State, set: SetId) -> Option<Survey> {
+/// Asks the other sets whether they are about to free space in the quotas that a change has not fitted into. Nobody waits
+/// for the space of a set that does not answer.
+async fn ask_freeing(volume: &Volume, set: SetId) -> BTreeMap<Project, bool> {
+    let (short, others) = {
+        let mut state = volume.lock();
+        let (map, can_ask) = (state.map.clone(), state.world.cluster_version() >= CLUSTER_VERSION_0_6);
+        let Some(engine) = state.brick(set) else { return BTreeMap::new() };
+        let short = limits::short_quotas(engine);
+        if short.is_empty() {
+            return BTreeMap::new();
+        }
+        let is_asked = |other: &SetId| can_ask && *other != set && !limits::is_silent(engine, *other);
+        (short, Vec::from_iter(map.sets_in_use().filter(is_asked)))
+    };
+    let ask = |other: SetId| timeout(ANSWER_WITHIN, ask(volume, other, Call::Freeing(short.clone())));
+    let asked: Vec<_> = others.into_iter().map(ask).collect();
+    let mut freeing: BTreeMap<Project, bool> = short.iter().map(|project| (*project, false)).collect();
+    for answer in join_all(asked).await {
+        if let Ok(Ok(Reply::Freeing(projects))) = answer {
+            freeing.extend(projects.into_iter().map(|project| (project, true)));
+        }
+    }
+    freeing
+}
+
+fn begin(state: &mut State, set: SetId, freeing: &BTreeMap<Project, bool>) -> Option<Survey> {
     let context = state.peer_context();
     let engine = state.brick(set)?;
     replaced::refresh(engine, &context);
-    limits::begin_survey(engine)
+    limits::begin_survey(engine, freeing)
 }
 
 /// Makes the surveys that the rules of a set have asked for, beside the caller.
@@ -40,16 +67,16 @@ pub fn start(volume: &Volume, state: &mut State, set: SetId) {
         return;
     }
     let background = volume.for_background();
-    let next = move |volume: &Volume| {
+    let next = move |volume: &Volume, freeing: BTreeMap<Project, bool>| {
         let mut state = volume.lock();
-        let survey = begin(&mut state, set);
+        let survey = begin(&mut state, set, &freeing);
         if survey.is_none() {
             limits::end_surveyor(state.brick(set)?);
         }
         survey
     };
     volume.world().spawn(Box::pin(async move {
-        while let Some(survey) = next(&background) {
+        while let Some(survey) = next(&background, ask_freeing(&background, set).await) {
             complete(&background, set, survey).await;
         }
     }));
@@ -65,7 +92,8 @@ pub fn start_all(volume: &Volume) {
 
 /// Makes a survey for a caller that cannot be parked. False if the set's rules have not asked for one.
 pub async fn run_now(volume: &Volume, set: SetId) -> bool {
-    let Some(survey) = begin(&mut volume.lock(), set) else { return false };
+    let freeing = ask_freeing(volume, set).await;
+    let Some(survey) = begin(&mut volume.lock(), set, &freeing) else { return false };
     complete(volume, set, survey).await;
     true
 }

@@ -187,7 +187,7 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<PeerReply,
 /// reservation, and before a refusal.
 async fn write(volume: &Volume, piece: ObjectRef, action: &Action) -> Result<PeerReply, Stop> {
     limits::forget(volume.lock().set(piece.home)?, NO_CLIENT.client, NO_CLIENT.request);
-    for _ in 0..3 {
+    for _ in 0..4 {
         let answer = act(volume, piece, action);
         if !matches!(answer, Err(Stop::Retry(_))) || !Box::pin(surveys::run_now(volume, piece.home)).await {
             return answer;
