@@ -16,7 +16,7 @@ pub use gate::PAUSE_XATTR;
 
 use crate::cli::MountPlan;
 use crate::shifts::Shifts;
-use crate::snapshots::{Node, Snapshots};
+use crate::snapshots::{DIRECTORY, Node, ROOT_INO, Snapshots};
 use brickfs_client::volume::Volume;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{ObjectRef, PIECE_BYTES};
@@ -29,6 +29,7 @@ use gate::Gate;
 use lock_waits::{LockRequest, LockWaits};
 use replies::Reply;
 use short_offsets::ShortOffsets;
+use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -150,6 +151,20 @@ impl Mount {
         F: Future<Output = Result<T, Errno>> + Send + 'static,
     {
         if self.is_in_snapshots(ino) { self.answer(done, Err(Errno::EROFS)) } else { self.run(done, operation) }
+    }
+
+    /// Like `change`, for an operation that adds a name. A mount that hides `.snapshots` must not create it, because a real
+    /// entry would hide the snapshots on all other mounts.
+    fn add_name<T, F>(
+        &self,
+        (parent, name): (INodeNo, &OsStr),
+        done: impl Reply<T>,
+        operation: impl FnOnce(Arc<Fs>) -> F + Send + 'static,
+    ) where
+        F: Future<Output = Result<T, Errno>> + Send + 'static,
+    {
+        let is_reserved = self.hides_snapshots && parent.0 == ROOT_INO && name.as_encoded_bytes() == DIRECTORY;
+        if is_reserved { self.answer(done, Err(Errno::EPERM)) } else { self.change(parent, done, operation) }
     }
 
     /// Like `run`, for an operation on an inode in `.snapshots`.

@@ -148,8 +148,8 @@ impl Filesystem for Mount {
         owner: Owner,
         reply: ReplyEntry,
     ) {
-        let (caller, name) = (creator(req, owner), bytes(name));
-        self.change(parent, replies::entry(reply), async move |fs| {
+        let (entry, caller, name) = ((parent, name), creator(req, owner), bytes(name));
+        self.add_name(entry, replies::entry(reply), async move |fs| {
             let making = match Kind::from_mode(mode).ok_or(Errno::EINVAL)? {
                 Kind::File => Making::File { open: false, exclusive: true, truncate: false },
                 kind => Making::Record(kind, rdev),
@@ -168,8 +168,9 @@ impl Filesystem for Mount {
         owner: Owner,
         reply: ReplyEntry,
     ) {
+        let entry = (parent, name);
         let (caller, name, making) = (creator(req, owner), bytes(name), (Making::Directory, mode & 0o7777, umask));
-        self.change(parent, replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), making).await);
+        self.add_name(entry, replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), making).await);
     }
 
     fn unlink(&self, req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
@@ -183,8 +184,9 @@ impl Filesystem for Mount {
     }
 
     fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+        let entry = (parent, name);
         let (caller, name, making) = (creator(req, owner), bytes(name), Making::Symlink(bytes(target.as_os_str())));
-        self.change(parent, replies::entry(reply), async move |fs| {
+        self.add_name(entry, replies::entry(reply), async move |fs| {
             fs.make(caller, (parent.0, &name), (making, 0o777, 0)).await
         });
     }
@@ -205,7 +207,7 @@ impl Filesystem for Mount {
         }
         let caller = whiteout_owner.map_or_else(|| caller(req), |owner| creator(req, owner));
         let (old, new) = (bytes(name), bytes(newname));
-        self.change(newparent, replies::empty(reply), async move |fs| {
+        self.add_name((newparent, newname), replies::empty(reply), async move |fs| {
             fs.rename(caller, (parent.0, &old), (newparent.0, &new), RenameFlags::from_bits(flags.bits())?).await
         });
     }
@@ -215,7 +217,7 @@ impl Filesystem for Mount {
             return self.answer(replies::entry(reply), Err(Errno::EXDEV));
         }
         let (caller, name) = (caller(req), bytes(newname));
-        self.change(newparent, replies::entry(reply), async move |fs| {
+        self.add_name((newparent, newname), replies::entry(reply), async move |fs| {
             fs.link(caller, ino.0, (newparent.0, &name)).await
         });
     }
@@ -242,8 +244,9 @@ impl Filesystem for Mount {
         reply: ReplyCreate,
     ) {
         let creating = Creating { parent: parent.0, perm: mode & 0o7777, umask, flags: flags | self.added_open_flags };
+        let entry = (parent, name);
         let (caller, name, done) = (creator(req, owner), bytes(name), replies::created(reply, self.maps_direct_files));
-        self.change(parent, done, async move |fs| fs.create(caller, &name, creating).await);
+        self.add_name(entry, done, async move |fs| fs.create(caller, &name, creating).await);
     }
 
     fn tmpfile(

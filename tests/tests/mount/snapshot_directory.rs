@@ -237,6 +237,9 @@ fn nosnapdir_hides_the_directory_on_one_mount() {
             must_fail(sh(&hidden, "cat .snapshots/monday/file")?, "No such file or directory")?;
             restart(&hidden)?;
         }
+        for command in ["mkdir", "mkfifo", "touch", "ln file", "ln -s file", "mv file"] {
+            must_fail(sh(&hidden, &format!("{command} .snapshots"))?, "Operation not permitted")?;
+        }
         ensure!(sh(&mount, "cat .snapshots/monday/file")?.ok()? == "secret\n");
         let remounted = run(Command::new(program("brickfs")?).arg(mount.path()).args(["-o", "remount,nosnapdir"]))?;
         ensure!(remounted.stderr.contains("does not apply nosnapdir"), "{remounted:?}");
