@@ -93,7 +93,7 @@ help:
 	@echo "  make soak-test        each soak_ test once"
 	@echo "  make upgrade-test     build earlier releases from git history, and upgrade a cluster from each"
 	@echo "  make kubernetes-test  the image and the manifests under a real kubelet (needs micromamba and cgroup v1)"
-	@echo "  make kernel-test      a smoke test, outages and disk flushes on Debian 12's own kernel, in qemu"
+	@echo "  make kernel-test      a smoke test, outages, open readers and disk flushes on Debian 12's own kernel, in qemu"
 	@echo "make check     lint, then run the unit tests, simulations and style checks that need no root"
 	@echo "make lint      check formatting, run clippy, and check the Python scripts with ruff and mypy"
 	@echo "make audit     check the dependencies' advisories, licences and sources (needs access to github.com)"

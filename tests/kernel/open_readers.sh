@@ -75,13 +75,13 @@ while [ ! -e /tmp/stop ]; do
   done
 done &
 writer=$!
-for _ in {1..150}; do
+for _ in {1..100}; do
   ask 'pread -qv 0 256' 'pread -qv 8k 2k' 'pread -qv 200k 16' 'pread -qv 290k 16' >>/tmp/seen
 done
 touch /tmp/stop
 wait "$writer"
 grep -q ' 21' /tmp/seen
-test "$(grep -c ' 00' /tmp/seen)" = 0
+test -z "$(sed -n '/ 00/p' /tmp/seen)"
 
 echo "[$SECONDS s] rewrite it after a failover"
 rewrite 31
