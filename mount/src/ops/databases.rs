@@ -35,7 +35,7 @@ enum Step {
     /// An SQLite connection begins to read.
     Connect,
     /// A process tries to become the only user of this memory.
-    Claim(Gfid),
+    Claim(Gfid, Engine),
     /// A process is about to use this memory.
     Join(Gfid, Memory),
     /// A process unlocks the presence byte.
@@ -54,7 +54,7 @@ fn step_of(state: &State, Locking { ino, handle, owner, range, kind, waits, .. }
     let role = state.lock_owners.role(file, owner);
     let is_database = memory.engine == Engine::Sqlite || role == Role::Holder || role == Role::Contender && waits;
     match kind {
-        Some(LockKind::Exclusive) => Some(Step::Claim(file)),
+        Some(LockKind::Exclusive) => Some(Step::Claim(file, memory.engine)),
         Some(LockKind::Shared) => is_database.then(|| Step::Join(file, memory.clone())),
         None => Some(Step::Leave(file)),
     }
@@ -102,6 +102,17 @@ fn files_to_guard(state: &mut State, locking: Locking, file: Gfid, memory: &Memo
     all.into_iter().flatten().filter(|(gfid, _)| !is_guarded(state, *gfid)).collect()
 }
 
+/// Whether a process that closes a descriptor goes on using guarded memory through another one, as when it has copied its own
+/// database. It loses its locks, as on any file system, but it stays an owner so that other mounts stay out.
+pub(super) fn keeps_memory(state: &mut State, (ino, file): (u64, Gfid), (owner, handle): (u64, u64)) -> bool {
+    let is_memory = state.tables.databases.memory(ino).is_some() && is_guarded(state, file);
+    let keeps = is_memory && state.lock_owners.handle_of(file, owner).is_some_and(|last| last != handle);
+    if keeps {
+        state.lock_owners.demote(file, owner);
+    }
+    keeps
+}
+
 /// Releases the guard of a file that has no other lock owner left. That of an SQLite database ends with that of its memory,
 /// because a connection that was refused earlier can stay an owner.
 pub(super) fn release_guards(state: &mut State, object: ObjectRef) -> Vec<Pending<Answered>> {
@@ -124,8 +135,8 @@ impl Fs {
         match self.with(|state| step_of(state, locking)) {
             None => self.set_plain_lock(caller, locking).await,
             Some(Step::Connect) => Box::pin(self.connect(caller, locking)).await,
-            Some(Step::Claim(file)) => {
-                let result = self.set_plain_lock(caller, locking).await;
+            Some(Step::Claim(file, engine)) => {
+                let result = Box::pin(self.claim(caller, locking, (file, engine))).await;
                 let role = if result.is_ok() { Role::Holder } else { Role::Contender };
                 self.with(|state| state.lock_owners.promote(file, locking.owner, role));
                 result
@@ -145,6 +156,22 @@ impl Fs {
         self.set_plain_lock(caller, locking).await?;
         self.with(|state| state.tables.databases.admit(locking.handle));
         Ok(())
+    }
+
+    /// A process that gets the presence byte initialises the memory. That would destroy it for a process on another mount
+    /// that has lost its own lock (`keeps_memory`).
+    async fn claim(
+        self: &Arc<Self>,
+        caller: Caller,
+        locking: Locking,
+        (file, engine): (Gfid, Engine),
+    ) -> Result<(), Errno> {
+        if !locking.waits && self.has_foreign_guard(caller, (locking.ino, locking.handle)).await? {
+            // Only an owner can have the role of a contender.
+            self.with(|state| state.lock_owners.add(file, locking.owner, locking.handle));
+            return Err(self.refuse(locking, engine));
+        }
+        self.set_plain_lock(caller, locking).await
     }
 
     async fn join(self: &Arc<Self>, caller: Caller, locking: Locking, file: Gfid, memory: Memory) -> Result<(), Errno> {

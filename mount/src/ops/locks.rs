@@ -5,7 +5,7 @@
 //! gets a lock sees everything that was written under it elsewhere, because the kernel's outdated pages are dropped first.
 //! From the first lock on, the kernel caches no names and no unleased attributes of the directory's other files (`tables`).
 
-use super::databases::release_guards;
+use super::databases::{keeps_memory, release_guards};
 use crate::changes::{Operation, Origin};
 use crate::fs::Fs;
 use crate::kernel::Locking;
@@ -159,12 +159,20 @@ impl Fs {
     }
 
     /// Releases the locks of a process that has closed a descriptor of the file.
-    pub(super) async fn release_locks(self: &Arc<Self>, caller: Caller, (ino, object): (u64, ObjectRef), owner: u64) {
+    pub(super) async fn release_locks(
+        self: &Arc<Self>,
+        caller: Caller,
+        (ino, object): (u64, ObjectRef),
+        (owner, handle): (u64, u64),
+    ) {
         let file = object.gfid;
         let is_broken = |state: &State| state.lock_owners.handle_of(file, owner).is_some_and(|it| state.is_broken(it));
         // The owner of a broken descriptor stays until the server has answered, for `State::refuses_range`.
         if self.with(|state| {
-            state.may_unlock((ino, file), owner) && (is_broken(&*state) || state.lock_owners.remove(file, owner))
+            state.may_unlock((ino, file), owner)
+                && (is_broken(&*state)
+                    || keeps_memory(state, (ino, file), (owner, handle))
+                    || state.lock_owners.remove(file, owner))
         }) {
             // An error means that the server or the lease is gone, and the locks with it.
             self.call(caller.unattended(), unlock_all(object, owner)).await.ok();

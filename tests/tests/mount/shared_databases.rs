@@ -145,6 +145,25 @@ fn a_connection_that_was_refused_does_not_keep_the_database_on_its_mount() {
     });
 }
 
+#[test]
+fn a_process_that_copies_its_own_database_keeps_other_mounts_out() {
+    case(SQLITE, |case| {
+        let (_cluster, first, second) = two_mounts(case)?;
+        let mut holder = connect(&first)?;
+        holder.run(CREATE)?;
+        for name in ["db", "db-wal", "db-shm"] {
+            holder.run(&format!("select length(readfile('{}'));", first.path().join(name).display()))?;
+        }
+        let refused = try_sql(&second, "insert into t values(0)")?;
+        ensure!(refused.code != Some(0) && refused.stderr.contains("lock"), "{refused:?}");
+        wait_for_log(&second, REFUSAL, 1)?;
+        holder.run("insert into t values(2);")?;
+        holder.kill()?;
+        ensure!(try_sql(&second, CHECK)?.ok()? == "ok\n2\n");
+        Ok(())
+    });
+}
+
 /// Takes the locks of a connection that locked the database before the other mount used its memory.
 #[test]
 fn an_early_connection_is_refused_the_memory_and_later_reads_what_was_checkpointed() {
