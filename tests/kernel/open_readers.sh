@@ -88,6 +88,6 @@ rewrite 31
 ask stat
 shows 31 'mread -v 8k 16'
 shows 31 'pread -qv 16k 16'
-ctl 3 volume status vol --json | grep -q '"primary": *"n1:'
+ctl 3 volume status vol -o json | grep -q '"primary": *"n1:'
 kill -KILL "${servers[0]}"
 rewrite_and_check 32 33
