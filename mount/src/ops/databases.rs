@@ -6,7 +6,8 @@
 //!
 //! Before the downgrade, the mount takes its *guard*, an exclusive lock of its own on the last possible byte. A shared lock on
 //! the presence byte is kept only on the mount that has the guard. So a process trusts only memory that was initialised on
-//! its own mount, even if another host has just crashed. A guard ends with the last other lock owner of its file.
+//! its own mount, even if another host has just crashed. A guard ends with the last other lock owner of its file, and
+//! that of the memory only with the owner's descriptor.
 //!
 //! | Guarded file | Purpose |
 //! |---|---|
@@ -29,6 +30,10 @@ use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::Gfid;
 use brickfs_common::locks::{LockKind, LockRange};
 use std::sync::Arc;
+use std::time::Duration;
+
+/// For how long LMDB's first lock asks again while another mount guards memory that nobody has locked.
+const RELEASE_TIME: Duration = Duration::from_millis(500);
 
 /// What a lock means to a database.
 enum Step {
@@ -102,11 +107,11 @@ fn files_to_guard(state: &mut State, locking: Locking, file: Gfid, memory: &Memo
     all.into_iter().flatten().filter(|(gfid, _)| !is_guarded(state, *gfid)).collect()
 }
 
-/// Whether a process that closes a descriptor goes on using guarded memory through another one, as when it has copied its own
-/// database. It loses its locks, as on any file system, but it stays an owner so that other mounts stay out.
-pub(super) fn keeps_memory(state: &mut State, (ino, file): (u64, Gfid), (owner, handle): (u64, u64)) -> bool {
-    let is_memory = state.tables.databases.memory(ino).is_some() && is_guarded(state, file);
-    let keeps = is_memory && state.lock_owners.handle_of(file, owner).is_some_and(|last| last != handle);
+/// Whether a process that closes a descriptor stays an owner, because the file is guarded memory. It loses its locks, as on any
+/// file system. But the memory can still be in use: by the child of a daemon, or by a process that has copied its own database.
+/// So other mounts stay out until the descriptor that was locked is released, which the kernel does after its last mapping.
+pub(super) fn keeps_memory(state: &mut State, (ino, file): (u64, Gfid), owner: u64) -> bool {
+    let keeps = state.tables.databases.memory(ino).is_some() && is_guarded(state, file);
     if keeps {
         state.lock_owners.demote(file, owner);
     }
@@ -166,12 +171,32 @@ impl Fs {
         locking: Locking,
         (file, engine): (Gfid, Engine),
     ) -> Result<(), Errno> {
-        if !locking.waits && self.has_foreign_guard(caller, (locking.ino, locking.handle)).await? {
+        if !locking.waits && self.has_lasting_guard(caller, locking, engine).await? {
             // Only an owner can have the role of a contender.
             self.with(|state| state.lock_owners.add(file, locking.owner, locking.handle));
             return Err(self.refuse(locking, engine));
         }
         self.set_plain_lock(caller, locking).await
+    }
+
+    /// Whether another mount has the guard of a database's memory, and is not about to release it. That happens just after its
+    /// last user's `close` has returned. SQLite tries again by itself, but LMDB asks only once.
+    async fn has_lasting_guard(
+        self: &Arc<Self>,
+        caller: Caller,
+        locking: Locking,
+        engine: Engine,
+    ) -> Result<bool, Errno> {
+        let deadline = self.host.now() + RELEASE_TIME;
+        while self.has_foreign_guard(caller, (locking.ino, locking.handle)).await? {
+            if engine == Engine::Sqlite
+                || self.host.now() >= deadline
+                || self.test_lock(caller, locking).await?.is_some()
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     async fn join(self: &Arc<Self>, caller: Caller, locking: Locking, file: Gfid, memory: Memory) -> Result<(), Errno> {

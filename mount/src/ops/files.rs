@@ -190,7 +190,7 @@ impl Fs {
     pub async fn flush(self: &Arc<Self>, caller: Caller, (ino, handle): (u64, u64), owner: u64) -> Result<(), Errno> {
         if self.with(|state| state.is_broken(handle)) {
             if let Ok(object) = self.object(ino) {
-                self.release_locks(caller, (ino, object), (owner, handle)).await;
+                self.release_locks(caller, (ino, object), owner).await;
             }
             return Err(Errno::EIO);
         }
@@ -205,7 +205,7 @@ impl Fs {
             let fs = self.clone();
             spawn(async move {
                 fs.barrier(caller.unattended(), Operation::Close(ino)).await.ok();
-                fs.release_locks(caller, (ino, object), (owner, handle)).await;
+                fs.release_locks(caller, (ino, object), owner).await;
             });
             return waited;
         }
@@ -224,7 +224,7 @@ impl Fs {
         if let Err(errno) = result {
             tracing::warn!(gfid = %object.gfid, pid = caller.pid, "written data is lost, and close reports it, which shells ignore: {errno}");
         }
-        self.release_locks(caller, (ino, object), (owner, handle)).await;
+        self.release_locks(caller, (ino, object), owner).await;
         result
     }
 

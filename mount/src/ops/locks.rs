@@ -159,19 +159,14 @@ impl Fs {
     }
 
     /// Releases the locks of a process that has closed a descriptor of the file.
-    pub(super) async fn release_locks(
-        self: &Arc<Self>,
-        caller: Caller,
-        (ino, object): (u64, ObjectRef),
-        (owner, handle): (u64, u64),
-    ) {
+    pub(super) async fn release_locks(self: &Arc<Self>, caller: Caller, (ino, object): (u64, ObjectRef), owner: u64) {
         let file = object.gfid;
         let is_broken = |state: &State| state.lock_owners.handle_of(file, owner).is_some_and(|it| state.is_broken(it));
         // The owner of a broken descriptor stays until the server has answered, for `State::refuses_range`.
         if self.with(|state| {
             state.may_unlock((ino, file), owner)
                 && (is_broken(&*state)
-                    || keeps_memory(state, (ino, file), (owner, handle))
+                    || keeps_memory(state, (ino, file), owner)
                     || state.lock_owners.remove(file, owner))
         }) {
             // An error means that the server or the lease is gone, and the locks with it.

@@ -164,6 +164,31 @@ fn a_process_that_copies_its_own_database_keeps_other_mounts_out() {
     });
 }
 
+#[test]
+fn a_daemon_whose_parent_has_opened_the_database_keeps_other_mounts_out() {
+    const DAEMON: &str = "import os, sqlite3, sys
+database = sqlite3.connect(sys.argv[1], isolation_level=None)
+database.execute('insert into t values(2)')
+if os.fork() == 0:
+    sys.stdin.read()
+    database.execute('insert into t values(3)')
+os._exit(0)";
+    case(&[SQLITE, &[Need::Program("python3")]].concat(), |case| {
+        let (_cluster, first, second) = two_mounts(case)?;
+        try_sql(&first, CREATE)?.ok()?;
+        let mut command = Command::new("python3");
+        let mut parent = command.args(["-c", DAEMON]).arg(first.path().join("db")).stdin(Stdio::piped()).spawn()?;
+        let input = parent.stdin.take();
+        ensure!(parent.wait()?.success());
+        upgrade(&first)?;
+        let memory = open(&second.path().join("db-shm"))?;
+        ensure!(locks::is_refused(&locks::set(&memory, Lock::Exclusive, PRESENCE_BYTE)));
+        drop((memory, input));
+        ensure!(connect(&second)?.run(CHECK)? == ["ok", "3"]);
+        Ok(())
+    });
+}
+
 /// Takes the locks of a connection that locked the database before the other mount used its memory.
 #[test]
 fn an_early_connection_is_refused_the_memory_and_later_reads_what_was_checkpointed() {
