@@ -43,6 +43,9 @@ enum Step {
     Claim(Gfid, Engine),
     /// A process is about to use this memory.
     Join(Gfid, Memory),
+    /// A process shares the first byte of a file that may be LMDB's memory. It is another program, or an upgrade of the mount
+    /// has come between LMDB's two locks.
+    Visit,
     /// A process unlocks the presence byte.
     Leave(Gfid),
 }
@@ -60,7 +63,7 @@ fn step_of(state: &State, Locking { ino, handle, owner, range, kind, waits, .. }
     let is_database = memory.engine == Engine::Sqlite || role == Role::Holder || role == Role::Contender && waits;
     match kind {
         Some(LockKind::Exclusive) => Some(Step::Claim(file, memory.engine)),
-        Some(LockKind::Shared) => is_database.then(|| Step::Join(file, memory.clone())),
+        Some(LockKind::Shared) => Some(if is_database { Step::Join(file, memory.clone()) } else { Step::Visit }),
         None => Some(Step::Leave(file)),
     }
 }
@@ -147,6 +150,7 @@ impl Fs {
                 result
             }
             Some(Step::Join(file, memory)) => Box::pin(self.join(caller, locking, file, memory)).await,
+            Some(Step::Visit) => Box::pin(self.visit(caller, locking)).await,
             Some(Step::Leave(file)) => {
                 self.with(|state| state.lock_owners.demote(file, locking.owner));
                 self.set_plain_lock(caller, locking).await
@@ -228,6 +232,16 @@ impl Fs {
             return Err(Errno::EAGAIN);
         }
         Err(self.refuse(locking, memory.engine))
+    }
+
+    /// The guard is looked for afterwards, because another mount takes it just before a waiting lock is granted.
+    async fn visit(self: &Arc<Self>, caller: Caller, locking: Locking) -> Result<(), Errno> {
+        self.set_plain_lock(caller, locking).await?;
+        if !self.has_foreign_guard(caller, (locking.ino, locking.handle)).await? {
+            return Ok(());
+        }
+        self.set_plain_lock(caller, Locking { kind: None, waits: false, ..locking }).await?;
+        Err(self.refuse(locking, Engine::Lmdb))
     }
 
     /// Whether another mount has the guard of an open file.

@@ -243,6 +243,21 @@ fn lmdb_opens_on_one_mount_at_a_time() {
     });
 }
 
+/// Takes LMDB's locks.
+#[test]
+fn lmdb_is_refused_although_its_mount_is_upgraded_between_its_two_locks() {
+    case(MOUNT, |case| {
+        let (_cluster, first, second) = two_mounts(case)?;
+        let holder = open(&first.path().join("lock.mdb"))?;
+        [Lock::Exclusive, Lock::Shared].into_iter().try_for_each(|lock| locks::set(&holder, lock, (0, 1)))?;
+        let other = open(&second.path().join("lock.mdb"))?;
+        ensure!(locks::is_refused(&locks::set(&other, Lock::Exclusive, (0, 1))));
+        upgrade(&second)?;
+        ensure!(errno(locks::wait(&other, Lock::Shared, (0, 1))) == Some(libc::ENOLCK));
+        Ok(())
+    });
+}
+
 fn open(path: &Path) -> std::io::Result<File> {
     File::options().read(true).write(true).create(true).truncate(false).open(path)
 }
