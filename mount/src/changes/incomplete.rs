@@ -1,12 +1,12 @@
 //! The files that have lost a write after its program was told of success. Shells ignore the result of a close, so such a
-//! file may not replace another one until it is emptied, or until an fsync has reported the loss. The next fsync does that,
-//! even if a write or a close has reported it before.
+//! file may not replace another one until it is emptied, or until an fsync has reported the loss. A descriptor that is opened
+//! afterwards does that at its first fsync, even if a write or a close has reported the loss before.
 
 use brickfs_client::mistakes::Mistake;
 use brickfs_client::records::{Records, Table};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The mount remembers at least this many of the latest files, and at most twice as many.
 const FILES_MAX: usize = 16_384;
@@ -16,6 +16,8 @@ const FILES_MAX: usize = 16_384;
 pub struct Incomplete {
     newer: BTreeMap<Gfid, Errno>,
     older: BTreeMap<Gfid, Errno>,
+    /// The descriptors that were opened on such a file. Earlier ones report only their own errors (PROTOCOL 32).
+    later_handles: BTreeSet<u64>,
     records: Records,
 }
 
@@ -45,11 +47,19 @@ impl Incomplete {
         }
     }
 
-    /// The result of an fsync. It fails once.
-    pub fn take(&mut self, file: Gfid) -> Result<(), Errno> {
-        let errno = self.errno_of(file);
-        self.forget(file);
-        errno.map_or(Ok(()), Err)
+    pub fn open(&mut self, handle: u64, file: Gfid) {
+        self.later_handles.extend(self.errno_of(file).map(|_| handle));
+    }
+
+    pub fn release(&mut self, handle: u64) {
+        self.later_handles.remove(&handle);
+    }
+
+    /// Adds the loss to the result of an fsync. Any failure counts as its report.
+    pub fn end_fsync(&mut self, (file, handle): (Gfid, u64), result: Result<(), Errno>) -> Result<(), Errno> {
+        let is_told = self.later_handles.remove(&handle) && !Mistake::HidesPowerLoss.is_planted();
+        let loss = self.errno_of(file).filter(|_| is_told);
+        result.and(loss.map_or(Ok(()), Err)).inspect_err(|_| self.forget(file))
     }
 
     fn errno_of(&self, file: Gfid) -> Option<Errno> {

@@ -445,6 +445,7 @@ impl<W> Changes<W> {
 impl<W> Changes<W> {
     pub fn open(&mut self, handle: u64, file: Gfid) {
         self.reports.open(handle, file);
+        self.incomplete.open(handle, file);
     }
 
     /// The locks on a file are lost, so nothing more may be read or written through its present descriptors.
@@ -515,6 +516,7 @@ impl<W> Changes<W> {
         }
         self.durability.forget_writer(file, handle);
         self.reports.release(handle);
+        self.incomplete.release(handle);
     }
 
     pub fn begin_fsync(&self, resends: u64) -> SyncPoint {
@@ -534,7 +536,7 @@ impl<W> Changes<W> {
         let synced = reply.result.clone().and_then(|_| self.reports.end_fsync(file, handle));
         let late = self.reports.take_late_error(handle).and(self.late_failures.take(file, Reporter::Fsync));
         let result = late.and(self.check_write(handle)).and(synced);
-        (result.and(self.incomplete.take(file)), lost)
+        (self.incomplete.end_fsync((file, handle), result), lost)
     }
 
     /// Whether a set may have lost power since a directory was changed. Its fsync has to hear from every set then.
