@@ -6,8 +6,8 @@
 //!
 //! Before the downgrade, the mount takes its *guard*, an exclusive lock of its own on the last possible byte. A shared lock on
 //! the presence byte is kept only on the mount that has the guard. So a process trusts only memory that was initialised on
-//! its own mount, even if another host has just crashed. A guard ends with the last other lock owner of its file, and
-//! that of the memory only with the owner's descriptor.
+//! its own mount, even if another host has just crashed. A guard ends with the last other lock owner of its file. The
+//! guard of the memory lasts longer, until the descriptors that were locked are released.
 //!
 //! | Guarded file | Purpose |
 //! |---|---|
