@@ -15,9 +15,11 @@
 //! index exceeds its memory, the sweep also merges each file's ranges, across a gap that doubles with each sweep. Only
 //! when that cannot help does the index give up its older half.
 
+use super::heal::missed;
 use super::key::Key;
 use super::noted::{Noted, ROW_BYTES};
 use super::position::Position;
+use super::progress::Left;
 use brickfs_common::ids::Gfid;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -245,9 +247,9 @@ impl ChangeIndex {
         rows.filter(|(noted, _)| covers(noted)).map(|(_, position)| *position).max()
     }
 
-    /// One in `stride` of the keys that changed after `mark`.
-    pub fn sample_since(&self, mark: Position, stride: usize) -> impl Iterator<Item = Key> + '_ {
-        self.rows.iter().filter(move |(_, position)| **position > mark).step_by(stride).map(|(noted, _)| noted.key())
+    /// Counts the changes after `mark`.
+    pub fn missed_since(&self, mark: Position) -> Left {
+        missed::count(self.rows.iter().rev().filter(|(_, position)| **position > mark))
     }
 
     fn step(&self, cursor: &mut Cursor) -> Vec<(&Noted, &Position)> {

@@ -217,6 +217,11 @@ impl KeySet {
         (self.entries.len(), self.objects.len(), self.totals)
     }
 
+    /// The number of files that have ranges.
+    pub fn files_count(&self) -> usize {
+        self.data.len()
+    }
+
     /// The first start or end of a range after an offset.
     pub fn next_boundary(&self, gfid: &Gfid, offset: u64) -> u64 {
         let Some(ranges) = self.data.get(gfid) else { return TO_END };

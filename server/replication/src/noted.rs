@@ -7,7 +7,7 @@ use brickfs_common::ids::Gfid;
 /// The memory of a row without its name: 56 bytes in B-tree nodes that are a little over half full.
 pub(super) const ROW_BYTES: usize = 96;
 /// The block after the last one of any file.
-const END_BLOCK: u64 = TO_END.div_ceil(BLOCK_BYTES);
+pub(super) const END_BLOCK: u64 = TO_END.div_ceil(BLOCK_BYTES);
 
 /// A key as the index orders it.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]

@@ -9,8 +9,21 @@ use brickfs_common::ids::{BrickId, Gfid};
 
 /// Files of unknown length that are named; the others are counted.
 pub const TAILS_MAX: usize = 256;
-/// Keys of the change index that are looked at for a member that is away. The rest is estimated from them.
-const MISSED_MAX: usize = 16 << 10;
+/// The same for files with ranges that have an end.
+pub const FILES_SAMPLED: usize = 128;
+/// Most ranges of a plan that are visited to find them.
+const RANGES_SAMPLED: usize = 16 << 10;
+
+/// The ranges of one file that have an end. They are whole blocks of the change index, so they can reach beyond the file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Written {
+    /// The file.
+    pub gfid: Gfid,
+    /// Their bytes.
+    pub bytes: u64,
+    /// The end of the last one.
+    pub end: u64,
+}
 
 /// What of a member differs from its primary, or may.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -27,6 +40,10 @@ pub struct Left {
     pub tails: Vec<(Gfid, u64)>,
     /// How many there are.
     pub tails_count: u64,
+    /// The first of the files that have the other ranges.
+    pub written: Vec<Written>,
+    /// How many there are.
+    pub written_count: u64,
 }
 
 impl Left {
@@ -51,14 +68,6 @@ impl Left {
         left
     }
 
-    /// Scales the counts of a sample.
-    fn times(mut self, factor: u64) -> Left {
-        for count in [&mut self.names, &mut self.objects, &mut self.ranges, &mut self.bytes, &mut self.tails_count] {
-            *count = count.saturating_mul(factor);
-        }
-        self
-    }
-
     /// What a plan has left. The part that a full heal has not listed yet is an estimate.
     pub fn of_plan(plan: &HealPlan) -> Left {
         let (names, objects, ranges) = plan.dirty().counts();
@@ -70,7 +79,26 @@ impl Left {
             bytes: u64::try_from(ranges.bytes).unwrap_or(u64::MAX),
             tails: Left::of(plan.dirty().data().take(4 * TAILS_MAX)).tails,
             tails_count: ranges.tails as u64 + more_objects,
+            written: Vec::new(),
+            written_count: 0,
         }
+    }
+
+    /// The same with a sample of the files whose ranges have an end, which makes the bytes more exact.
+    fn of_plan_with_sample(plan: &HealPlan) -> Left {
+        let mut left = Left::of_plan(plan);
+        for key in plan.dirty().data().take(RANGES_SAMPLED) {
+            let Key::Data { gfid, start, end } = key else { continue };
+            match (left.written.len(), left.written.last_mut()) {
+                _ if end == TO_END => {}
+                (_, Some(last)) if last.gfid == gfid => (last.bytes, last.end) = (last.bytes + (end - start), end),
+                (FILES_SAMPLED, _) => break,
+                _ => left.written.push(Written { gfid, bytes: end - start, end }),
+            }
+        }
+        let (.., ranges) = plan.dirty().counts();
+        left.written_count = (plan.dirty().files_count() - ranges.tails) as u64;
+        left
     }
 
     /// Whether there is nothing.
@@ -106,14 +134,13 @@ impl Member {
         let Some(stream) = primary.streams.get(&brick) else {
             let index = &self.journal().index;
             let since = primary.flushed.get(&brick).copied().unwrap_or_default().max(index.floor());
-            let stride = index.len() / MISSED_MAX + 1;
-            let left = Some(Left::of(index.sample_since(since, stride)).times(stride as u64));
+            let left = Some(index.missed_since(since));
             return Some(Progress { stage: None, left, steps_done: 0, for_ms: 0 });
         };
         let is_known = stream.stage >= Stage::Healing;
         Some(Progress {
             stage: Some(stream.stage),
-            left: is_known.then(|| Left::of_plan(&stream.plan)),
+            left: is_known.then(|| Left::of_plan_with_sample(&stream.plan)),
             steps_done: stream.steps_done,
             for_ms: now_ms.saturating_sub(stream.begun_ms),
         })

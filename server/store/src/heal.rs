@@ -9,6 +9,7 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_replication::absence::LocalFile;
+use brickfs_replication::heal::estimate::FileSize;
 use brickfs_replication::heal::portion::{Digests, Inside};
 use brickfs_replication::heal::read_check::FileSeen;
 use brickfs_replication::heal::verdict::KeyState;
@@ -88,8 +89,8 @@ pub trait HealStore: UnreadableStore {
     /// A reader of this brick that works without the volume's lock.
     fn scanner(&self) -> Result<Box<dyn Scanner>, Errno>;
 
-    /// The size of a file, or 0 if there is none.
-    fn size_of(&self, gfid: &Gfid) -> u64;
+    /// The size of a file, for estimates.
+    fn size_of(&self, gfid: &Gfid) -> FileSize;
     /// The path of a name from the volume's root.
     fn path_in_volume(&mut self, parent: &Gfid, name: &[u8]) -> String;
     /// The path of a directory from the volume's root, if it has one.

@@ -4,6 +4,7 @@
 
 pub mod agreement;
 pub mod estimate;
+pub(crate) mod missed;
 pub mod portion;
 pub mod position;
 pub mod read_check;

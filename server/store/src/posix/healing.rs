@@ -12,6 +12,7 @@ use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_replication::absence::LocalFile;
+use brickfs_replication::heal::estimate::FileSize;
 use brickfs_replication::heal::portion::{Digests, Inside};
 use brickfs_replication::heal::read_check::FileSeen;
 use brickfs_replication::heal::verdict::KeyState;
@@ -106,7 +107,7 @@ impl HealStore for PosixStore {
         Ok(Box::new(look::looker(self)?))
     }
 
-    fn size_of(&self, gfid: &Gfid) -> u64 {
+    fn size_of(&self, gfid: &Gfid) -> FileSize {
         look::size_of(self, gfid)
     }
 

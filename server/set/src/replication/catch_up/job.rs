@@ -9,7 +9,7 @@ use brickfs_common::jobs::REFUSED_BY_REPLICA;
 use brickfs_jobs::{Job, JobKind, Jobs};
 use brickfs_replication::catch_up::PIECE_BYTES;
 use brickfs_replication::full_heal::Checkpoint;
-use brickfs_replication::heal::estimate::compute_remaining;
+use brickfs_replication::heal::estimate::{FileSize, compute_remaining};
 use brickfs_replication::key::Key;
 use brickfs_replication::progress::Left;
 use brickfs_replication::stream::MemberStream;
@@ -67,7 +67,7 @@ impl HealJob {
         }
     }
 
-    fn show_progress(&self, stream: &MemberStream, size_of: &dyn Fn(&Gfid) -> u64) {
+    fn show_progress(&self, stream: &MemberStream, size_of: &dyn Fn(&Gfid) -> FileSize) {
         let mut left = Left::of_plan(&stream.plan);
         left.tails.truncate(SAMPLED_FILES);
         left.tails.retain(|(gfid, _)| !stream.plan.dirty().has_object(gfid));
@@ -110,7 +110,7 @@ pub(in super::super) fn tick(engine: &mut SetEngine) {
     }
 }
 
-fn update(replica: &mut Replica, peer: BrickId, size_of: &dyn Fn(&Gfid) -> u64) {
+fn update(replica: &mut Replica, peer: BrickId, size_of: &dyn Fn(&Gfid) -> FileSize) {
     let (now_ms, is_in_sync) = (replica.now_ms(), replica.member.map().in_sync.contains(&peer));
     let (Some(stream), Some(heal)) = (replica.member.stream_of(peer), replica.catch_up.jobs.of.get_mut(&peer)) else {
         return;

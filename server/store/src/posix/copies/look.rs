@@ -20,6 +20,7 @@ use brickfs_common::ids::Gfid;
 use brickfs_common::name::RESERVED_ROOT_NAME;
 use brickfs_records::meta::{META_LEN_MAX, META_XATTR, Meta};
 use brickfs_replication::catch_up::PIECE_BYTES;
+use brickfs_replication::heal::estimate::FileSize;
 use brickfs_replication::heal::portion::{Digests, Inside, SPAN_PIECES};
 use brickfs_replication::key::Key;
 use rustix::fs::{AtFlags, OFlags, SeekFrom};
@@ -90,9 +91,12 @@ pub fn dir_to_list(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<Arc<Fil
 }
 
 /// The size of a file; 0 of what is none.
-pub fn size_of(store: &PosixStore, gfid: &Gfid) -> u64 {
+pub fn size_of(store: &PosixStore, gfid: &Gfid) -> FileSize {
     let stat = fs::statat(&store.handles, handle_path(gfid), AtFlags::SYMLINK_NOFOLLOW);
-    stat.map_or(0, |stat| stat.st_size as u64)
+    stat.map_or(FileSize::default(), |stat| FileSize {
+        size: stat.st_size as u64,
+        allocated: stat.st_blocks as u64 * 512,
+    })
 }
 
 /// What cannot be read counts, so that a comparison meets the error.
