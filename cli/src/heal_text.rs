@@ -12,7 +12,11 @@ const BAR: usize = 30;
 
 /// What is left to be healed.
 pub fn describe_info(info: &HealInfo) -> String {
-    let health = if info.healthy { "every brick is in sync, nothing to heal" } else { not_healthy(info.may_be_old) };
+    let health = if info.healthy {
+        "every brick is in sync, nothing to heal".to_owned()
+    } else {
+        not_healthy(info.may_be_old, &info.problems)
+    };
     let mut text = format!("Volume {}: {health}\n", info.volume);
     let heading = ["SET", "BRICK", "STATE", "NAMES", "OBJECTS", "DATA", "DONE", "TIME LEFT"];
     let mut rows = vec![heading.map(str::to_owned).to_vec()];

@@ -22,6 +22,7 @@ mod resize_text;
 mod scrub_text;
 mod snapshot_text;
 mod ssh;
+mod status_text;
 mod volume_text;
 
 use args::{Args, Group};
@@ -59,6 +60,7 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> anyhow::Result<Outcome> {
     match &args.group {
+        Group::Status(command) => cmd::status::run(&args.global, command),
         Group::Volume(command) => cmd::volume::run(&args.global, command),
         Group::Snapshot(command) => cmd::snapshot::run(&args.global, command),
         Group::Mirror(command) => cmd::mirror::run(&args.global, command),

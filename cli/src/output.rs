@@ -2,10 +2,15 @@
 
 use crate::args::{Format, Global};
 use brickfs_admin::UsageError;
+use brickfs_common::health::{Cause, Problem};
 pub use brickfs_common::size_text::size;
+use brickfs_common::summary::Severity;
 use serde::Serialize;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::process::ExitCode;
+
+/// Moves the cursor home and clears the screen.
+pub const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Prints a value as JSON.
 pub fn print_json<T: Serialize>(value: &T) -> anyhow::Result<()> {
@@ -34,13 +39,18 @@ pub fn write_to_reader(text: &str) -> anyhow::Result<bool> {
     }
 }
 
-/// What a report says of what it does not call healthy.
-pub fn not_healthy(may_be_old: bool) -> &'static str {
-    if may_be_old {
-        "health unknown (no Raft leader has confirmed this node's state: try again)"
-    } else {
-        "not healthy"
+/// The first words of a report that is not healthy. An older `brickd` lists no problems, which would say how bad it is.
+pub fn not_healthy(may_be_old: bool, problems: &[Problem]) -> String {
+    match problems.first().filter(|worst| worst.cause != Cause::Stopped) {
+        _ if may_be_old => "health unknown (no Raft leader has confirmed this node's state: try again)".to_owned(),
+        Some(worst) => format!("not healthy ({})", Severity::of(Some(worst.impact)).name()),
+        None => "not healthy".to_owned(),
     }
+}
+
+/// Messages quote paths and the answers of other nodes, which must not control the terminal.
+pub fn printable(text: &str) -> String {
+    text.replace(char::is_control, "?")
 }
 
 /// Prints that a change was made.

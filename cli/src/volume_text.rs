@@ -48,7 +48,7 @@ pub fn describe_volume(info: &VolumeInfo) -> String {
 /// How a volume is, as `volume status` prints it.
 pub fn describe_status(status: &VolumeStatus) -> String {
     let state = if status.started { "started" } else { "stopped" };
-    let health = if status.healthy { "healthy" } else { not_healthy(status.may_be_old) };
+    let health = if status.healthy { "healthy".to_owned() } else { not_healthy(status.may_be_old, &status.problems) };
     let mut text = format!("Volume {}: {state}, {health}\n", status.name);
     let mut rows = vec![["BRICK", "SET", "ONLINE", "SIZE", "FREE"].map(str::to_owned).to_vec()];
     for brick in &status.bricks {

@@ -132,24 +132,28 @@ impl JobReport {
     }
 }
 
+/// A time that is left, for people.
+pub fn describe_seconds(seconds: u64) -> String {
+    match seconds {
+        0..120 => format!("{seconds} s"),
+        120..7_200 => format!("{} min", seconds / 60),
+        _ => format!("{} h", seconds / 3_600),
+    }
+}
+
 impl JobStatus {
     /// The headings of `cells`.
     pub const HEADINGS: [&str; 6] = ["Job", "Done", "Objects", "Data", "Rate", "Time left"];
 
     /// Its row in a table for people.
     pub fn cells(&self) -> [String; 6] {
-        let time = |seconds: u64| match seconds {
-            0..120 => format!("{seconds} s"),
-            120..7_200 => format!("{} min", seconds / 60),
-            _ => format!("{} h", seconds / 3_600),
-        };
         [
             format!("{} {}", self.kind.name(), self.subject).trim_end().to_owned(),
             self.done_ppm.map_or("-".to_owned(), |ppm| format!("{}%", ppm / 10_000)),
             self.objects.to_string(),
             size(self.bytes),
             format!("{}/s, {}/s", self.objects_per_second, size(self.bytes_per_second)),
-            self.seconds_left.map_or("-".to_owned(), time),
+            self.seconds_left.map_or("-".to_owned(), describe_seconds),
         ]
     }
 

@@ -1,13 +1,13 @@
 //! Domain types and pure decisions of BrickFS. Nothing here does I/O, reads a clock or draws a random
 //! number: time and randomness come in as arguments, so that every decision can be tested and simulated.
 //!
-//! Start with `fop` (what a client can ask), `layout` (where a name lives), `namespace` (transactions
-//! between sets), `cluster` (the configuration and its commands) and `membership` (who leads a set, who is in
-//! sync, and for how long).
+//! Start with `fop` (what a client can ask), `layout` (where a name lives), `cluster` (the configuration and its commands)
+//! and `membership` (who leads a set, who is in sync, and for how long).
 
 pub mod acl;
 pub mod activity;
 pub mod attr;
+pub mod capacity;
 pub mod cluster;
 pub mod errno;
 pub mod file_handles;
@@ -36,6 +36,7 @@ pub mod spares;
 pub mod spelling;
 pub mod spliced;
 pub mod stripes;
+pub mod summary;
 pub mod versions;
 pub mod volume_spec;
 pub mod writeback;

@@ -17,6 +17,7 @@ mod resize;
 mod scrub;
 mod snapshot;
 mod spare;
+mod status;
 
 pub use activity::{Evict, Top, Watch};
 pub use adopt::Adopt;
@@ -35,6 +36,7 @@ pub use resize::{AddBrick, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
 pub use scrub::{Scrub, ScrubWord};
 pub use snapshot::SnapshotCommand;
 pub use spare::SpareCommand;
+pub use status::StatusArgs;
 
 use clap::{Args as ClapArgs, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -91,6 +93,8 @@ pub enum Format {
 /// The groups of commands.
 #[derive(Subcommand, Debug)]
 pub enum Group {
+    /// Show the whole cluster on one screen: its health, capacity, volumes and jobs
+    Status(StatusArgs),
     /// Create, inspect, configure and repair volumes
     #[command(subcommand)]
     Volume(VolumeCommand),

@@ -3,7 +3,7 @@
 use crate::Outcome;
 use crate::activity_text::{Profile, describe_locks, describe_mounts, describe_profiles, describe_top};
 use crate::args::{Format, Global, Top, Watch};
-use crate::output::write_to_reader;
+use crate::output::{CLEAR, write_to_reader};
 use brickfs_admin::{Door, ask_once, call, unexpected};
 use brickfs_common::activity::{ActivityReport, MountVersion, View};
 use brickfs_common::cluster::admin::{AdminCall, AdminResult};
@@ -14,8 +14,6 @@ use std::time::Duration;
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const VERSIONS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Moves the cursor home and clears the screen.
-const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Asks for one view.
 pub fn ask(door: &Door, name: &str, view: View) -> anyhow::Result<ActivityReport> {

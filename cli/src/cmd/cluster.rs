@@ -103,7 +103,7 @@ fn print_raft(global: &Global, report: &RaftReport) -> anyhow::Result<()> {
 }
 
 fn describe_cluster(report: &ClusterReport) -> String {
-    let health = if report.healthy { "healthy" } else { not_healthy(report.may_be_old) };
+    let health = if report.healthy { "healthy".to_owned() } else { not_healthy(report.may_be_old, &report.problems) };
     let leader = report.leader.as_deref().unwrap_or("nobody");
     let mut text = format!("Cluster {}: {health}, {leader} leads\n", report.cluster);
     let header = ["NODE", "ROLE", "ADDRESSES", "VOTES", "REACHABLE", "VERSION", "PROTOCOL"];

@@ -25,5 +25,6 @@ mod rotate_ca;
 mod scrub;
 pub mod snapshot;
 pub mod spare;
+pub mod status;
 pub mod volume;
 pub mod volume_sync;

@@ -1,16 +1,15 @@
 //! The checks that need a running `brickd`, which answers for the whole cluster.
 
-use super::findings::{About, Check, Findings};
+use super::findings::{Check, Findings};
 use super::network::{self, Target, UPGRADE};
-use super::{certificates, machine};
+use super::{certificates, health, machine};
 use brickfs_admin::{Door, ask_once, unexpected};
 use brickfs_client::security::identity::Identity;
 use brickfs_client::security::revocation::Revocations;
 use brickfs_client::security::tls::Credentials;
-use brickfs_common::cluster::admin::{AdminCall, AdminResult, NodeInfo, VolumeStatus};
+use brickfs_common::cluster::admin::{AdminCall, AdminResult, NodeInfo};
 use brickfs_common::cluster::host_facts::HostReport;
 use brickfs_common::cluster::report::ClusterReport;
-use brickfs_common::health::{Cause, Problem};
 use std::path::Path;
 use std::time::Duration;
 
@@ -39,6 +38,20 @@ async fn ask_and_check(
         AdminResult::Cluster(report) => report,
         other => return Err(unexpected(&other)),
     };
+    let mut volumes = Vec::new();
+    if let AdminResult::Volumes(all) = ask(AdminCall::VolumeList {}).await? {
+        for volume in all.into_iter().filter(|volume| volume.status == "started") {
+            match ask(AdminCall::VolumeStatus { name: volume.name.clone() }).await {
+                Ok(AdminResult::Status(status)) => volumes.push(status),
+                Ok(other) => return Err(unexpected(&other)),
+                Err(error) => findings.about(Check::Cluster, format!("volume {}", volume.name)).problem(
+                    format!("it could not be checked: {error:#}"),
+                    "try again, or run the checks on another node",
+                ),
+            }
+        }
+    }
+    health::check(findings, &report, &volumes);
     check_nodes(findings, &report);
     check_versions(findings, &report);
     let hosts = match ask(AdminCall::InspectHosts {}).await {
@@ -53,33 +66,11 @@ async fn ask_and_check(
     if let AdminResult::Clients(clients) = ask(AdminCall::ClientList {}).await? {
         clients.iter().for_each(|client| certificates::check_listed_client(findings, client));
     }
-    if let AdminResult::Volumes(volumes) = ask(AdminCall::VolumeList {}).await? {
-        for volume in volumes.into_iter().filter(|volume| volume.status == "started") {
-            if let AdminResult::Status(status) = ask(AdminCall::VolumeStatus { name: volume.name }).await? {
-                check_volume(findings, &status);
-            }
-        }
-    }
     Ok(())
 }
 
 fn check_nodes(findings: &mut Findings, report: &ClusterReport) {
-    let is_of_spare = |problem: &Problem| matches!(problem.cause, Cause::SpareUsed | Cause::SpareUnusable);
-    for problem in report.problems.iter().filter(|problem| is_of_spare(problem)) {
-        add_problem(&mut findings.about(Check::Cluster, "spares"), problem, problem.describe());
-    }
     let mut about = findings.about(Check::Cluster, "Raft");
-    // The other problems are reported below with their nodes and volumes.
-    let own = report.problems.iter().filter(|it| it.volume.is_none() && it.cause != Cause::NodeUnreachable);
-    own.filter(|problem| !is_of_spare(problem))
-        .for_each(|problem| add_problem(&mut about, problem, problem.describe()));
-    if !report.healthy && !report.may_be_old && report.problems.is_empty() {
-        // An older brickd does not list them.
-        match &report.no_majority {
-            Some(lost) => about.problem("there is no majority of the voters", &lost.to_do),
-            None => about.problem("the cluster is not healthy", "see 'brickctl cluster status'"),
-        }
-    }
     if let Some(leader) = &report.leader {
         about.ok(format!("{leader} leads"));
     }
@@ -90,14 +81,6 @@ fn check_nodes(findings: &mut Findings, report: &ClusterReport) {
         );
     }
     for node in &report.nodes {
-        for from in &node.unreachable_from {
-            let (check, fix) = network::diagnose(&node.name, &from.reason);
-            findings.about(check, &node.name).problem(format!("{} cannot reach it: {}", from.from, from.reason), fix);
-        }
-        if !node.is_reachable && node.unreachable_from.is_empty() {
-            let (check, fix) = network::diagnose(&node.name, "");
-            findings.about(check, &node.name).problem(format!("it does not answer {}", report.answered_by), fix);
-        }
         if let Some(ends_ms) = node.certificate_ends_ms {
             certificates::check_node(findings, &node.name, ends_ms);
         }
@@ -164,39 +147,4 @@ async fn check_network(
     let targets: Vec<Target> =
         reachable.map(|node| Target { name: node.name.clone(), addresses: node.addresses.clone() }).collect();
     network::check(findings, &credentials, &targets, local).await;
-}
-
-fn add_problem(about: &mut About<'_>, problem: &Problem, message: String) {
-    match problem.cause {
-        Cause::Unconfirmed => about.warning(message, &problem.fix),
-        _ => about.problem(message, &problem.fix),
-    }
-}
-
-/// Adds the verdict on a volume.
-fn check_volume(findings: &mut Findings, status: &VolumeStatus) {
-    let name = &status.name;
-    let see_status = format!("see 'brickctl volume status {name}' and docs/troubleshooting.md");
-    // An older brickd lists no problems.
-    for brick in status.bricks.iter().filter(|_| status.problems.is_empty()) {
-        if let Some(error) = brick.error.as_ref().or(brick.damage.first()) {
-            findings.about(Check::Bricks, format!("{}:{}", brick.node, brick.path)).problem(error, &see_status);
-        }
-    }
-    for problem in status.problems.iter().filter(|problem| problem.volume.is_some()) {
-        match &problem.brick {
-            Some(brick) => add_problem(&mut findings.about(Check::Bricks, brick), problem, problem.message.clone()),
-            None => {
-                add_problem(&mut findings.about(Check::Cluster, format!("volume {name}")), problem, problem.describe())
-            }
-        }
-    }
-    let mut about = findings.about(Check::Cluster, format!("volume {name}"));
-    match (status.healthy, status.may_be_old) {
-        (true, _) => about.ok("healthy"),
-        (false, true) => about.warning("no Raft leader has confirmed its health", "try again in a few seconds"),
-        (false, false) => {
-            about.problem("it is not healthy", format!("fix the other problems first, then {see_status}"))
-        }
-    }
 }

@@ -1,5 +1,6 @@
 //! The findings of `brickctl doctor`, as text and as JSON.
 
+use crate::output::printable;
 use serde::Serialize;
 use std::fmt::Write as _;
 
@@ -169,9 +170,4 @@ impl Report {
         let _ = writeln!(text, "{problems} problem{}, {warnings} warning{}.", plural(problems), plural(warnings));
         text
     }
-}
-
-/// Messages quote paths and the answers of other nodes, which must not control the terminal.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
 }

@@ -8,6 +8,7 @@ mod client_kernel;
 mod cluster;
 mod config;
 mod findings;
+mod health;
 mod machine;
 mod mounts;
 mod network;

@@ -238,6 +238,8 @@ pub enum AdminCall {
         replica: u16,
         bricks: Vec<String>,
     },
+    /// For `brickctl status`.
+    Summary {},
     ClusterStatus {},
     ClusterRaft {},
     /// What each reachable node observes about its machine.
@@ -325,7 +327,7 @@ impl AdminCall {
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } => false,
             AdminCall::PeerAdvertise { .. } => false,
             AdminCall::ClusterBackup { .. } | AdminCall::ClientList {} => false,
-            AdminCall::InspectHosts {} => false,
+            AdminCall::InspectHosts {} | AdminCall::Summary {} => false,
             AdminCall::Spare { order } => !matches!(order, SpareOrder::List {}),
             AdminCall::RotateCaStatus {} | AdminCall::ClientReissue { .. } => false,
             AdminCall::RotateCaStart { .. } | AdminCall::RotateCaFinish { .. } | AdminCall::ScraperAdd { .. } => true,
@@ -398,6 +400,8 @@ pub enum AdminResult {
     CanStop(StopReport),
     /// To `MountVersions`.
     MountVersions(Vec<MountVersion>),
+    /// To `Summary`.
+    Summary(Box<crate::summary::Summary>),
     /// To `ClusterStatus`.
     Cluster(ClusterReport),
     /// To `ClusterRaft`.

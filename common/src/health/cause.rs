@@ -34,7 +34,7 @@ impl Impact {
 macro_rules! causes {
     ($($cause:ident, $name:literal, $impact:ident, $fix:literal;)*) => {
         /// A kind of trouble.
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
         pub enum Cause {
             $(#[doc = $name] #[serde(rename = $name)] $cause,)*
             /// Reported by a node of another release.

@@ -8,6 +8,7 @@
 //! status, or a rule to `rules.rs` if the cluster state shows it. No output and no alert needs a change.
 
 mod cause;
+pub mod groups;
 pub mod misplaced;
 mod observed;
 mod rules;

@@ -121,6 +121,9 @@ pub struct BrickStatus {
     pub total_bytes: u64,
     /// Free bytes of its file system.
     pub free_bytes: u64,
+    /// Identifies its file system on its node.
+    #[serde(default)]
+    pub device: Option<u64>,
     /// Its file system has reached the reserve.
     #[serde(default)]
     pub is_full: bool,
@@ -197,6 +200,7 @@ impl BrickStatus {
             error: None,
             total_bytes: 0,
             free_bytes: 0,
+            device: None,
             is_full: false,
             reserve_bytes: 0,
             damage: Vec::new(),

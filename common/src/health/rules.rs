@@ -120,7 +120,13 @@ impl SetView<'_> {
                 }
                 problems.push(problem);
             }
-            problems.extend(self.brick_faults(member).into_iter().map(of_brick));
+            for mut problem in self.brick_faults(member).into_iter().map(of_brick) {
+                if problem.cause == Cause::Full && !self.set.in_sync.contains(&member.brick) {
+                    // The set accepts writes without it.
+                    problem.impact = Impact::Degraded;
+                }
+                problems.push(problem);
+            }
         }
         problems
     }

@@ -94,5 +94,6 @@ fn only_a_full_brick_that_is_in_sync_is_said_to_fail_writes() {
         let health = verdict.cluster();
         let full = health.problems().iter().find(|problem| problem.cause == Cause::Full).unwrap();
         assert_eq!(full.message.contains("fail with ENOSPC"), is_in_sync, "{}", full.message);
+        assert_eq!(full.impact, if is_in_sync { Impact::ReadOnly } else { Impact::Degraded });
     }
 }

@@ -1,5 +1,6 @@
 //! The bricks of this node: their shards, their statistics and the sessions with clients.
 
 pub mod activity;
+pub mod history;
 pub mod host;
 pub mod session;

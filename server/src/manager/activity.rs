@@ -36,8 +36,11 @@ pub enum ActivityOrder {
     Evict { volume: VolumeId, mount: ClientId },
     /// Answers a `MountRelease` for each mount of any volume.
     Releases {},
-    /// Answers the `VolumeFigures` of all volumes, for the status page.
-    Figures {},
+    /// Answers the `VolumeFigures` of all volumes, for `brickctl status` and the status page.
+    Figures {
+        #[serde(default)]
+        for_page: bool,
+    },
     /// Answers when the mounts with `-o writeback` have delivered their queued changes, with a line about each that has not.
     Drain { volume: VolumeId, reports: bool },
 }
@@ -59,7 +62,7 @@ pub(super) fn answer(manager: &Manager, order: ActivityOrder) -> anyhow::Result<
             serde_json::to_vec(&releases.take(4 * MOUNTS_MAX).collect::<Vec<_>>())?
         }
         ActivityOrder::Drain { volume, reports } => serde_json::to_vec(&host.drain_mounts(volume, reports)?)?,
-        ActivityOrder::Figures {} => serde_json::to_vec(&figures::volume_figures(manager))?,
+        ActivityOrder::Figures { for_page } => serde_json::to_vec(&figures::volume_figures(manager, for_page))?,
     })
 }
 

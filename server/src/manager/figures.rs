@@ -1,24 +1,24 @@
 //! What this node measures of itself for `metrics`.
 
 use crate::brick::activity::Activity;
+use crate::brick::history::History;
 use crate::brick::host::status::BrickStatus;
 use crate::manager::Manager;
-use crate::manager::activity::{self, ActivityOrder};
 use crate::manager::health::{Purpose, assess};
 use crate::manager::node::now_ms;
-use crate::manager::reports;
+use crate::manager::overview;
 use crate::metrics::Source;
 use crate::metrics::figures::{
     Backlog, BrickFigures, ChecksumFigures, ClusterFigures, Figures, ProcessFigures, VolumeFigures,
 };
-use crate::metrics::page::Overview;
+use crate::metrics::page::{MOUNTS_SHOWN, Overview};
 use crate::security::audit::Audit;
 use crate::security::grants::Grants;
 use crate::security::tls::Credentials;
 use brickfs_common::cluster::map::SetMap;
 use brickfs_common::cluster::resize_report::ResizeStatus;
 use brickfs_common::cluster::state::{ClusterState, VolumeState};
-use brickfs_common::ids::{BrickId, VolumeId};
+use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::scrub::Phase;
 use brickfs_common::volume_spec::scrub_interval_ms;
 use brickfs_set::replication::inspect::{Answer, MemberHealth, Question};
@@ -32,8 +32,6 @@ use tokio::time::timeout;
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// How long to wait for others who look.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the status page waits for other nodes.
-const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Held while a status page is put together.
 static PAGE_TURN: Mutex<()> = Mutex::const_new(());
 /// Looks at disks at once. A disk that hangs keeps one for good, and the next ones are told so.
@@ -68,10 +66,20 @@ async fn cluster_figures(manager: &Manager) -> ClusterFigures {
     }
 }
 
-/// Asks the file systems of the bricks: on a thread that may block.
-pub(super) fn volume_figures(manager: &Manager) -> Vec<VolumeFigures> {
+/// Asks the file systems of the bricks, on a thread that may block. Only the page needs mounts and histories.
+pub(super) fn volume_figures(manager: &Manager, for_page: bool) -> Vec<VolumeFigures> {
     let Ok(state) = manager.state() else { return Vec::new() };
-    state.volumes.values().map(|volume| figures_of(manager, volume)).collect()
+    let (host, node) = (manager.bricks.host(), manager.node.id);
+    let describe = |volume: &Arc<VolumeState>| {
+        let mut figures = figures_of(manager, volume);
+        if let Some(activity) = host.activity(volume.map.id).filter(|_| for_page) {
+            (figures.mounts, figures.throughput) =
+                (activity.busiest_mounts(&state, node, MOUNTS_SHOWN), vec![activity.throughput()]);
+            figures.bricks.iter_mut().for_each(|it| it.latency = host.disk_latency(volume.map.id, SetId(it.set)));
+        }
+        figures
+    };
+    state.volumes.values().map(describe).collect()
 }
 
 fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
@@ -91,6 +99,7 @@ fn figures_of(manager: &Manager, volume: &VolumeState) -> VolumeFigures {
         quotas: super::quotas::figures(manager, volume),
         snapshots: super::snapshots::figures(volume),
         resize: volume.map.elastic.is_some().then(|| ResizeStatus::from(volume)),
+        ..VolumeFigures::default()
     }
 }
 
@@ -118,33 +127,6 @@ fn backlogs(manager: &Manager, volume: VolumeId, set: &SetMap) -> Vec<Backlog> {
     health.others.into_iter().filter_map(backlog).collect()
 }
 
-/// Everything on the status page. It asks all nodes, on a thread that may block.
-fn gather_overview(manager: &Manager) -> anyhow::Result<Overview> {
-    let assessment = assess(manager, Purpose::Scrape)?;
-    let (cluster, state) = (reports::cluster_report(manager, &assessment), &assessment.state);
-    let nodes = state.bricks().map(|(_, brick)| brick.node).filter(|node| *node != manager.node.id);
-    let (others, unanswered) =
-        activity::ask_nodes::<Vec<VolumeFigures>>(manager, nodes, &ActivityOrder::Figures {}, ASK_TIMEOUT)?;
-    let describe = |volume: &Arc<VolumeState>| {
-        let mut figures = figures_of(manager, volume);
-        for other in others.iter().flatten().filter(|other| other.name == volume.map.name) {
-            // A mount has a session with every node of its volume.
-            figures.clients = figures.clients.max(other.clients);
-            figures.per_second += other.per_second;
-            figures.bricks.extend(other.bricks.iter().cloned());
-            figures.quotas.extend(other.quotas.iter().cloned());
-            figures.backlogs.extend(other.backlogs.iter().cloned());
-        }
-        (volume.clone(), figures)
-    };
-    Ok(Overview {
-        cluster,
-        verdict: assessment.verdict,
-        volumes: state.volumes.values().map(describe).collect(),
-        unanswered,
-    })
-}
-
 /// Runs `look` on a thread that may wait for disks, unless too many others do so already.
 async fn look_at_disks<T: Send + 'static>(look: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let permit = timeout(LOOK_TIMEOUT, LOOKS.clone().acquire_owned()).await.ok()?.ok()?;
@@ -161,7 +143,7 @@ impl Source for Manager {
         let cluster = cluster_figures(&self).await;
         look_at_disks(move || {
             let verdict = assess(&self, Purpose::Scrape).ok().map(|assessment| assessment.verdict);
-            Figures { process: process_figures(), cluster, volumes: volume_figures(&self), verdict }
+            Figures { process: process_figures(), cluster, volumes: volume_figures(&self, false), verdict }
         })
         .await
     }
@@ -169,7 +151,7 @@ impl Source for Manager {
     async fn overview(self: Arc<Self>) -> Option<Overview> {
         // Only one at a time, so that open pages never keep a scrape waiting.
         let _turn = PAGE_TURN.lock().await;
-        let gather = move || gather_overview(&self);
+        let gather = move || overview::gather(&self, Purpose::Scrape);
         look_at_disks(gather).await?.inspect_err(|error| tracing::debug!("no status page: {error:#}")).ok()
     }
 }
@@ -203,6 +185,7 @@ fn figures_of_brick(volume: &VolumeState, brick: &BrickStatus, activity: Option<
         checksums: checksum_figures(volume, brick),
         jobs: brick.jobs.clone(),
         operations: activity.map(|activity| activity.operations(brick.set)).unwrap_or_default(),
+        latency: History::default(),
     }
 }
 

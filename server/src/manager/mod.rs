@@ -42,6 +42,7 @@ mod mirrors;
 mod name_check;
 pub mod node;
 mod node_removal;
+mod overview;
 mod own_address;
 pub mod peers;
 mod quotas;
@@ -86,6 +87,7 @@ use brickfs_common::cluster::state::{ClusterState, NodeRole, VolumeState};
 use brickfs_common::ids::{NodeId, VolumeId};
 use brickfs_common::volume_spec::shorten;
 use bricks::Bricks;
+use health::Purpose;
 use node::{CommandError, Node, now_ms};
 use records::Records;
 use replicas::ReplicaOrder;
@@ -309,7 +311,7 @@ impl Manager {
             AdminCall::PeerToken { .. } | AdminCall::PeerJoin { .. } | AdminCall::PeerAdvertise { .. } => {
                 bail!("not a change")
             }
-            AdminCall::PeerCanStop { .. } => bail!("not a change"),
+            AdminCall::PeerCanStop { .. } | AdminCall::Summary {} => bail!("not a change"),
             AdminCall::ClientRemove { name } => Command::RemoveClient { name, now_ms: now_ms() },
             AdminCall::RotateCaStart { force } => ca_rotation::start_command(&self.node, force)?,
             AdminCall::RotateCaFinish { force } => {
@@ -434,6 +436,7 @@ impl Manager {
             }
             AdminCall::ClientList {} => AdminResult::Clients(clients::client_list(&self.node)?),
             AdminCall::ClusterBackup { passphrase } => AdminResult::Backup(restore::backup(self, passphrase.as_ref())?),
+            AdminCall::Summary {} => AdminResult::Summary(overview::gather(self, Purpose::Cluster)?.summary.into()),
             AdminCall::ClusterStatus {} => AdminResult::Cluster(reports::cluster_status(self)?),
             AdminCall::ClusterRaft {} => {
                 AdminResult::Raft(self.block_on(async move { reports::raft_report(&node).await })??)
@@ -489,7 +492,7 @@ fn reads_state(call: &AdminCall) -> bool {
         AdminCall::VolumeRemoveBrick { .. } | AdminCall::VolumeResizeStatus { .. } => true,
         AdminCall::VolumeSurvey { .. } | AdminCall::VolumeLocate { .. } => true,
         AdminCall::VolumeSync { .. } | AdminCall::VolumeActivity { .. } | AdminCall::VolumeEvict { .. } => true,
-        AdminCall::MountVersions {} | AdminCall::PeerAdvertise { .. } => false,
+        AdminCall::MountVersions {} | AdminCall::PeerAdvertise { .. } | AdminCall::Summary {} => false,
         AdminCall::Node {} | AdminCall::ClusterStatus {} | AdminCall::ClusterRaft {} | AdminCall::InspectHosts {} => {
             false
         }

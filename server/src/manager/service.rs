@@ -102,7 +102,7 @@ fn describe(call: &AdminCall) -> Option<String> {
         AdminCall::VolumeQuota { name, order } => format!("volume quota {name} {}", super::quotas::describe(order)?),
         AdminCall::Snapshot { volume, order } => super::snapshots::describe(volume, order)?,
         AdminCall::Mirror { volume, action } => super::mirrors::describe(volume, action),
-        AdminCall::MirrorInfo { .. } => return None,
+        AdminCall::MirrorInfo { .. } | AdminCall::Summary {} => return None,
         AdminCall::VolumeEvict { name, mount } => format!("volume evict {name} {mount}"),
         AdminCall::VolumeLocate { .. } | AdminCall::VolumeActivity { .. } | AdminCall::MountVersions {} => return None,
         AdminCall::VolumeResizeStatus { .. } | AdminCall::VolumeSurvey { .. } => return None,

@@ -1,7 +1,8 @@
 //! What a node measures, for its metrics and for the status page.
 
+use crate::brick::history::History;
 use brickfs_common::activity::operations::OperationStats;
-use brickfs_common::activity::{LeaseCounts, Traffic};
+use brickfs_common::activity::{LeaseCounts, MountReport, Traffic};
 use brickfs_common::cluster::resize_report::ResizeStatus;
 use brickfs_common::health::Verdict;
 use brickfs_common::jobs::JobStatus;
@@ -80,6 +81,10 @@ pub struct VolumeFigures {
     pub leases: LeaseCounts,
     /// Their recent traffic with this node.
     pub per_second: Traffic,
+    /// The busiest mounts of each node. Only the status page asks for them.
+    pub mounts: Vec<MountReport>,
+    /// The same for the bytes that mounts have read and written on each node.
+    pub throughput: Vec<History>,
     /// Its bricks on this node, where it is started.
     pub bricks: Vec<BrickFigures>,
     /// What the primaries on this node have to send to replicas that are out of sync.
@@ -126,6 +131,8 @@ pub struct BrickFigures {
     pub checksums: Option<ChecksumFigures>,
     /// Its background jobs.
     pub jobs: Vec<JobStatus>,
+    /// The microseconds and the number of its disk's test writes. Only the status page asks for them.
+    pub latency: History,
     /// The requests that it has served, by operation.
     #[serde(skip)]
     pub operations: BTreeMap<String, OperationStats>,

@@ -5,7 +5,7 @@
 //! mod.rs     listens, and answers few at a time, each for a short time
 //! figures.rs what is measured
 //! text.rs    figures in, text out (pure)
-//! page.rs    figures of all nodes in, HTML out (pure)
+//! page/      figures of all nodes in, HTML out (pure)
 //! ```
 //! Where the figures come from is `manager/figures.rs`.
 

@@ -139,7 +139,12 @@ fn stopped_nodes_and_a_lost_majority_are_found() {
         let mut site = Site::start(case, 3, 3)?;
         site.nodes.stop(3)?;
         wait_for_problem(&site.nodes, "ports", "node-3", "start brickd on node-3")?;
-        wait_for_problem(&site.nodes, "cluster", &format!("volume {VOLUME}"), "not healthy")?;
+        wait_for_problem(&site.nodes, "ports", "node-3", &format!("volume {VOLUME} is degraded"))?;
+        eventually_ok("the node is the only problem", WITHIN, || {
+            let report = Report::of_node(&site.nodes, 1)?;
+            ensure!(report.0["problems"] == 1, "{:#}", report.0);
+            Ok(())
+        })?;
         site.nodes.stop(2)?;
         wait_for_problem(&site.nodes, "cluster", "Raft", "no majority")
     });

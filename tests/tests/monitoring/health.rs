@@ -35,19 +35,25 @@ fn all_report(watched: &Watched, volume: &str, cause: &str, impact: &str) -> any
         let commands = [
             (&["volume", "status", volume, "--check"][..], 3),
             (&["cluster", "status", "--check"], 3),
-            (&["doctor", "--state", &state], 3),
             (&["volume", "heal", volume], 0),
         ];
         for (args, code) in commands.into_iter().filter(|(args, _)| volume == VOLUME || args[1] != "heal") {
             let ran = nodes.brickctl(ASKED, args)?;
             ensure!(
-                ran.code == Some(code) && ran.stdout.contains("not healthy") && ran.stdout.contains(message),
+                ran.code == Some(code) && ran.stdout.contains("not healthy (") && ran.stdout.contains(message),
                 "{ran:?}"
             );
         }
+        // These report a node in place of its bricks.
+        let message = if cause == "node-unreachable" { "is degraded" } else { message };
+        for args in [&["status", "--check"][..], &["doctor", "--state", &state]] {
+            let ran = nodes.brickctl(ASKED, args)?;
+            ensure!(ran.code == Some(3) && ran.stdout.contains(message) && ran.stdout.contains(volume), "{ran:?}");
+        }
         let page = watched.get(ASKED, "/")?;
-        ensure!(page.contains(&format!("Volume {volume} <span class=\"badge bad\">not healthy")), "{page}");
-        ensure!(page.contains(&format!(">{cause}</span></td><td>{impact}</td><td>{volume}<")), "{page}");
+        let badge = if impact == "degraded" { "warn\">degraded" } else { "bad\">unavailable" };
+        ensure!(page.contains(&format!("Volume {volume} <span class=\"badge {badge}")), "{page}");
+        ensure!(page.contains(&format!(">{cause}</span> ")), "{page}");
         let metrics = watched.get(ASKED, "/metrics")?;
         let sample = format!("brickfs_problems{{volume=\"{volume}\",cause=\"{cause}\",impact=\"{impact}\"}}");
         ensure!(metrics.contains(&sample) && metrics.contains("brickfs_cluster_healthy 0"), "{metrics}");
@@ -66,6 +72,7 @@ fn all_report_healthy(watched: &Watched) -> anyhow::Result<()> {
             let report = watched.volume.nodes.json(ASKED, args)?;
             ensure!(report["healthy"] == true && report["problems"].is_null(), "{report:#}");
         }
+        watched.volume.nodes.brickctl(ASKED, &["status", "--check"])?.ok()?;
         ensure!(watched.get(ASKED, "/")?.contains("BrickFS <span class=\"badge good\">healthy"));
         let metrics = watched.get(ASKED, "/metrics")?;
         ensure!(metrics.contains("brickfs_cluster_healthy 1"), "{metrics}");

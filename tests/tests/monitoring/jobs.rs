@@ -33,7 +33,7 @@ fn a_job_that_keeps_failing_is_shown_with_its_cause_and_makes_the_volume_unhealt
                 metrics.lines().any(|it| it.starts_with("brickfs_job_failing{") && it.ends_with(" 1")),
                 "{metrics}"
             );
-            ensure!(page.contains("<td>quota-count</td>") && page.contains("job-failing"), "{page}");
+            ensure!(page.contains("<td>quota-count <") && page.contains("job-failing"), "{page}");
             Ok(())
         })?;
         ensure!(volume("status", &["--check"])?.ok().is_err() && volume("status", &[])?.ok()?.contains(cause));

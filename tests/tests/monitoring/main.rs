@@ -4,5 +4,6 @@ mod activity;
 mod health;
 mod jobs;
 mod metrics;
+mod status;
 mod status_page;
 mod watched;

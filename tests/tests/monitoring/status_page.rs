@@ -57,6 +57,15 @@ fn the_page_shows_the_whole_cluster_and_html_in_a_comment_as_text() {
             3,
             &[healthy, ">leader<", ">whole<", ">primary<", ">completed<", "mounts: 1", " free of ", &far_brick],
         )?;
+        ensure!(
+            page.contains("id=\"capacity\"") && page.contains("<table class=\"mounts\">") && page.contains(" PID "),
+            "{page}"
+        );
+        eventually_ok("backups have a chart of their latency too", WITHIN, || {
+            let page = watched.get(3, "/")?;
+            ensure!(page.matches("Disk latency in the last hour").count() == 4, "{page}");
+            Ok(())
+        })?;
         let as_text = COMMENT.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
         ensure!(page.contains(&format!("<p class=\"comment\">{as_text}</p>")), "{page}");
         for markup in ["<script", "<img", "<b>", "://"] {
@@ -65,13 +74,23 @@ fn the_page_shows_the_whole_cluster_and_html_in_a_comment_as_text() {
 
         watched.volume.nodes.kill(2)?;
         (0..40).try_for_each(|n| fs::write(mount.path().join(format!("file-{n}")), "changed"))?;
-        shown(&watched, 3, &[">not healthy<", ">unreachable<", ">degraded<", ">no answer<", " to heal"])?;
+        let degraded = "<h1>BrickFS <span class=\"badge warn\">degraded";
+        let page = shown(&watched, 3, &[degraded, "needs a person", ">unreachable<", ">no answer<", " to heal"])?;
+        ensure!(page.matches(">node-unreachable<").count() == 1, "{page}");
         eventually_ok("the page shows throughput", WITHIN, || {
             fs::write(mount.path().join("busy"), vec![1; 1 << 20])?;
             let page = watched.get(3, "/")?;
             ensure!(page.contains("iB/s · ") && !page.contains("written 0 B/s"), "{page}");
+            ensure!(
+                page.contains("Written in the last hour")
+                    && !page.contains("Written in the last hour, busiest minute 0 B/s")
+            );
             Ok(())
         })?;
-        mount.unmount()
+        mount.unmount()?;
+
+        watched.volume.nodes.kill(1)?;
+        shown(&watched, 3, &["<h1>BrickFS <span class=\"badge bad\">unavailable", "<title>BrickFS: unavailable"])
+            .map(drop)
     });
 }

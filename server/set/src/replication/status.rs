@@ -23,6 +23,7 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
         }),
         total_bytes: space.total_bytes,
         free_bytes: space.available_bytes,
+        device: Some(engine.store.device()),
         is_full: space.is_full(reserve_percent(engine), disks::has_least_reserve(engine)),
         reserve_bytes: disks::free_space(engine, &space).reserve_bytes,
         damage: engine.store.damage().to_vec(),

@@ -7,6 +7,7 @@ pub mod paths;
 mod recent;
 pub mod report;
 
+use super::history::{History, this_minute};
 use brickfs_common::activity::operations::{OperationStats, name_of};
 use brickfs_common::activity::{Origin, Traffic};
 use brickfs_common::cluster::map::VolumeMap;
@@ -44,6 +45,8 @@ struct Counters {
     busy_mounts: Recent<ClientId>,
     busy_files: Recent<Gfid>,
     hints: LruCache<Gfid, Hint>,
+    /// The bytes that were read and written.
+    throughput: History,
 }
 
 /// Where a session comes from. Both are unknown on the node's Unix socket.
@@ -120,6 +123,7 @@ impl Activity {
             busy_mounts: Recent::default(),
             busy_files: Recent::default(),
             hints: LruCache::sparse(HINTS_MAX),
+            throughput: History::default(),
         };
         Arc::new(Activity {
             started: Instant::now(),
@@ -236,6 +240,9 @@ impl Measurement {
         stats.written_bytes += traffic.written_bytes;
         counters.mounts.get_mut(&mount).into_iter().for_each(|mount| mount.total += traffic);
         counters.busy_mounts.add(now_ms, mount, traffic);
+        if traffic.read_bytes + traffic.written_bytes > 0 {
+            counters.throughput.add(this_minute(), [traffic.read_bytes, traffic.written_bytes]);
+        }
         match (subject, &reply.attr) {
             (Subject::File(gfid), _) => {
                 counters.hints.promote(&gfid);

@@ -1,6 +1,7 @@
 //! Turns the counters of a volume, its open files and its locks into this node's part of an `ActivityReport`.
 
 use super::{Activity, Mount};
+use crate::brick::history::History;
 use brickfs_common::activity::operations::OperationStats;
 use brickfs_common::activity::{
     ActivityReport, BrickProfile, BusyFile, LOCKS_MAX, LeaseCounts, LockReport, MountReport, Traffic, View,
@@ -73,6 +74,20 @@ impl Activity {
         let mut sum = Traffic::default();
         self.lock().busy_mounts.rates(self.now_ms()).into_values().for_each(|rate| sum += rate);
         sum
+    }
+
+    /// The bytes that were read and written in the last hour.
+    pub fn throughput(&self) -> History {
+        self.lock().throughput.clone()
+    }
+
+    /// The busiest connected mounts, without their files and leases. This does not wait for the volume.
+    pub fn busiest_mounts(&self, cluster: &ClusterState, node: NodeId, count: usize) -> Vec<MountReport> {
+        let mut mounts = self.mounts(&[], cluster, node);
+        mounts.retain(|mount| !mount.nodes.is_empty());
+        mounts.sort_by_key(|mount| (std::cmp::Reverse(mount.per_second.weight()), mount.id));
+        mounts.truncate(count);
+        mounts
     }
 
     /// The releases of the connected mounts.

@@ -4,6 +4,7 @@
 //! failed disk too. Each round also checks that the path of each brick still leads to the directory that was opened.
 
 use super::lock;
+use crate::brick::history::{History, this_minute};
 use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::SetId;
@@ -36,6 +37,8 @@ pub struct Probes {
     /// Has an entry for each brick whose settings have been read. A remount can change them.
     hazards: Mutex<BTreeMap<SetId, Option<Hazard>>>,
     running: Mutex<Option<(SetId, Instant)>>,
+    /// The microseconds and the number of the probes that succeeded. The latency of requests would not tell which replica is slow.
+    latencies: Mutex<BTreeMap<SetId, History>>,
 }
 
 impl Probes {
@@ -53,10 +56,14 @@ impl Probes {
                 self.read_settings(set, &path);
             }
             if round.is_multiple_of(ROUNDS) || lock(&self.faults).contains_key(&set) {
-                match probe(&path) {
-                    Some(fault) => lock(&self.faults).insert(set, fault),
-                    None => lock(&self.faults).remove(&set),
-                };
+                let began = Instant::now();
+                if let Some(fault) = probe(&path) {
+                    lock(&self.faults).insert(set, fault);
+                } else {
+                    let took_us = began.elapsed().as_micros() as u64;
+                    lock(&self.faults).remove(&set);
+                    lock(&self.latencies).entry(set).or_default().add(this_minute(), [took_us, 1]);
+                }
             }
             if lock(&self.faults).contains_key(&set) {
                 confirm(volume, set, &path);
@@ -64,6 +71,11 @@ impl Probes {
             self.check_path(volume, set, &path, ways);
             *lock(&self.running) = None;
         }
+    }
+
+    /// How long the probes of a set's brick have taken in the last hour.
+    pub(super) fn latency(&self, set: SetId) -> History {
+        lock(&self.latencies).get(&set).cloned().unwrap_or_default()
     }
 
     /// Whether a probe is waiting for a disk.

@@ -2,6 +2,7 @@
 //! status and the metrics never wait for a stalled shard; the others refuse to begin on one.
 
 use super::{Host, Served, lock, probes};
+use crate::brick::history::History;
 use crate::brick::host::status::{BrickStatus, brick_status};
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId, VolumeId};
@@ -70,6 +71,11 @@ impl Host {
         let Some(shard) = self.shard_with(id, set) else { return Ok(()) };
         shard.lock().brick(set).into_iter().for_each(|engine| self.reports().clear(id, engine, age));
         self.reports().save_all(self.notes_dir(), &shard)
+    }
+
+    /// How long the disk of that brick has taken for its test writes in the last hour.
+    pub fn disk_latency(&self, id: VolumeId, set: SetId) -> History {
+        self.served(id).map(|served| served.shard_of(set).probes.latency(set)).unwrap_or_default()
     }
 
     /// Whether a volume is read here without a lease.

@@ -4,14 +4,15 @@
 use super::pieces::{self, Action};
 use crate::data::disks;
 use crate::{PeerReply, Volume};
+use brickfs_common::capacity;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef};
-use brickfs_common::ids::{Gfid, NodeId, SetId};
+use brickfs_common::ids::{Gfid, SetId};
 use brickfs_common::stripes::Stripes;
 use brickfs_replication::space::DiskReport;
 use brickfs_set::Stop;
 use brickfs_set::replication::disks::SetDisks;
 use futures::future::join_all;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 /// A stripe group: the disks of its sets, and how many of the sets are led here.
 struct Group {
@@ -52,21 +53,9 @@ async fn disks_of(volume: &Volume, home: SetId) -> SetDisks {
     }
 }
 
-/// Each group in turn takes equal shares for its sets, until one of its disks has nothing left.
 fn usable(groups: &[Group], amount: impl Fn(&DiskReport) -> u64) -> u64 {
-    let mut left: HashMap<(Option<NodeId>, u64), u64> = HashMap::new();
-    let mut sum = 0_u64;
-    for group in groups {
-        let mut bricks = HashMap::new();
-        for (node, disk) in group.sets.iter().flatten() {
-            left.entry((*node, disk.device)).or_insert_with(|| amount(disk));
-            *bricks.entry((*node, disk.device)).or_insert(0_u64) += 1;
-        }
-        let share = bricks.iter().map(|(disk, count)| left[disk] / count).min().unwrap_or(0);
-        for (disk, count) in bricks {
-            left.entry(disk).and_modify(|left| *left -= share * count);
-        }
-        sum = sum.saturating_add(share.saturating_mul(group.led));
-    }
-    sum
+    capacity::usable(groups.iter().map(|group| capacity::Group {
+        bricks: group.sets.iter().flatten().map(|(node, disk)| ((*node, disk.device), amount(disk))).collect(),
+        sets: group.led,
+    }))
 }

@@ -1,0 +1,170 @@
+//! Groups problems by their cause, so that a stopped node or a failed disk is one problem however many bricks it has.
+//!
+//! It needs only the problems themselves, so `doctor` can also use it on the reports of older releases.
+
+use super::{Cause, Impact, Problem};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::Path;
+
+/// Most names in one sentence.
+const NAMES_MAX: usize = 6;
+
+/// What several problems have in common.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+enum Origin<'a> {
+    /// The node does not answer.
+    Node(&'a str),
+    /// The bricks of the node are out of sync, as they all are when it returns.
+    CatchingUp(&'a str),
+    /// Bricks in one directory of a node have the same fault, so they probably share a disk.
+    Disk { node: &'a str, directory: Option<&'a Path>, cause: Cause, message: String, fix: &'a str },
+    /// Mounts cannot reach the node.
+    PathTo(&'a str),
+    /// The problem at this index stands alone.
+    Own(usize),
+}
+
+/// Problems with one cause. The first names the cause, and the others repeat it or follow from it.
+#[derive(Clone, Debug)]
+pub struct Group<'a>(Vec<&'a Problem>);
+
+impl Problem {
+    /// The node that does not answer, if that is the problem.
+    pub fn silent_node(&self) -> Option<&str> {
+        // Without a brick, the message begins with the node's name.
+        let name = self.brick.as_deref().unwrap_or(&self.message).split([':', ' ']).next();
+        name.filter(|_| matches!(self.cause, Cause::NodeUnreachable | Cause::NoAnswer))
+    }
+}
+
+fn origin_of(index: usize, problem: &Problem) -> Origin<'_> {
+    if let Some(node) = problem.silent_node() {
+        return Origin::Node(node);
+    }
+    if let Some((_, node)) = problem.message.rsplit_once(' ').filter(|_| problem.cause == Cause::BrokenPath) {
+        return Origin::PathTo(node);
+    }
+    let Some((node, path)) = problem.brick.as_deref().and_then(|brick| brick.split_once(':')) else {
+        return Origin::Own(index);
+    };
+    match problem.cause {
+        Cause::OutOfSync => Origin::CatchingUp(node),
+        cause @ (Cause::NotServed | Cause::DiskFailed | Cause::DiskHangs | Cause::Full | Cause::UnsafeFileSystem) => {
+            let (directory, message) = (Path::new(path).parent(), problem.message.replace(path, ""));
+            Origin::Disk { node, directory, cause, message, fix: &problem.fix }
+        }
+        _ => Origin::Own(index),
+    }
+}
+
+/// Groups the problems. The worst groups come first.
+pub fn by_cause<'a>(problems: &[&'a Problem]) -> Vec<Group<'a>> {
+    let origins: Vec<Origin<'a>> = problems.iter().enumerate().map(|(index, it)| origin_of(index, it)).collect();
+    let silent: BTreeSet<&str> = problems.iter().filter_map(|problem| problem.silent_node()).collect();
+    let shared = problems.iter().zip(&origins).filter(|(_, origin)| !matches!(origin, Origin::Own(_)));
+    let of_bricks: HashMap<&str, &Origin<'a>> =
+        shared.filter_map(|(problem, origin)| Some((problem.brick.as_deref()?, origin))).collect();
+    let follows_from = |problem: &Problem| match problem.cause {
+        Cause::ImagesMissing => of_bricks.get(problem.brick.as_deref()?).map(|origin| (*origin).clone()),
+        // These name a brick that is in no set.
+        Cause::DrainedBrickDown | Cause::SpareUnusable => {
+            let (node, _) = problem.message.split(' ').find_map(|word| word.split_once(":/"))?;
+            silent.get(node).map(|node| Origin::Node(node))
+        }
+        _ => None,
+    };
+    let (mut places, mut groups) = (HashMap::new(), Vec::<Vec<(bool, &Problem)>>::new());
+    for (problem, own) in problems.iter().zip(&origins) {
+        let root = follows_from(problem);
+        let is_consequence = root.is_some();
+        let place = *places.entry(root.unwrap_or_else(|| own.clone())).or_insert(groups.len());
+        groups.resize_with(groups.len().max(place + 1), Vec::new);
+        groups[place].push((is_consequence, problem));
+    }
+    let ordered = groups.into_iter().map(|mut group| {
+        group.sort_by_key(|(is_consequence, problem)| (*is_consequence, problem.brick.is_some()));
+        Group(group.into_iter().map(|(_, problem)| problem).collect())
+    });
+    let mut groups: Vec<Group<'a>> = ordered.collect();
+    groups.sort_by_key(|group| std::cmp::Reverse(group.impact()));
+    groups
+}
+
+impl<'a> Group<'a> {
+    /// The problem that names the cause.
+    pub fn first(&self) -> &'a Problem {
+        self.0[0]
+    }
+
+    /// All of them.
+    pub fn problems(&self) -> &[&'a Problem] {
+        &self.0
+    }
+
+    /// Adds problems that follow from this cause.
+    pub fn absorb(&mut self, other: Group<'a>) {
+        self.0.extend(other.0);
+    }
+
+    /// The worst impact among them.
+    pub fn impact(&self) -> Impact {
+        self.0.iter().map(|problem| problem.impact).fold(Impact::Unknown, Impact::max)
+    }
+
+    /// The bricks that have the cause itself.
+    pub fn bricks(&self) -> Vec<&'a str> {
+        let is_alike = |problem: &Problem| problem.cause == self.first().cause || problem.silent_node().is_some();
+        self.0.iter().filter(|problem| is_alike(problem)).filter_map(|problem| problem.brick.as_deref()).collect()
+    }
+
+    /// The cause in words, with the bricks or the node that have it.
+    pub fn describe(&self) -> String {
+        let (first, bricks) = (self.first(), self.bricks());
+        match (first.cause, first.silent_node(), &bricks[..]) {
+            (_, Some(node), _) => first.message.replacen("its node", node, 1),
+            (Cause::OutOfSync, _, [brick]) => format!("{brick} is out of sync"),
+            (Cause::OutOfSync, ..) => format!("{} are out of sync", list_names(&bricks)),
+            (Cause::BrokenPath, ..) if self.0.len() > 1 => {
+                format!("{}, like {} of the other mounts", first.message, self.0.len() - 1)
+            }
+            _ if first.brick.is_some() => format!("{}: {}", bricks.join(", "), first.message),
+            _ => first.describe(),
+        }
+    }
+
+    /// The worst impact on each volume.
+    pub fn volumes(&self) -> BTreeMap<&'a str, Impact> {
+        let mut volumes = BTreeMap::new();
+        for (volume, impact) in self.0.iter().filter_map(|it| Some((it.volume.as_deref()?, it.impact))) {
+            let worst = volumes.entry(volume).or_insert(impact);
+            *worst = impact.max(*worst);
+        }
+        volumes
+    }
+
+    /// Those impacts in words, such as "volume a is unavailable; volumes b and c are degraded".
+    pub fn describe_volumes(&self) -> String {
+        let mut by_impact: BTreeMap<Impact, Vec<&str>> = BTreeMap::new();
+        self.volumes().into_iter().for_each(|(volume, impact)| by_impact.entry(impact).or_default().push(volume));
+        let clause = |(impact, names): (Impact, Vec<&str>)| {
+            let (noun, verb) = if names.len() == 1 { ("volume", "is") } else { ("volumes", "are") };
+            let state = match impact {
+                Impact::Unknown => "in an unknown state",
+                Impact::ReadOnly => "refusing writes",
+                other => other.name(),
+            };
+            format!("{noun} {} {verb} {state}", list_names(&names))
+        };
+        by_impact.into_iter().rev().map(clause).collect::<Vec<_>>().join("; ")
+    }
+}
+
+/// "a", "a and b" or "a, b and c". A long list ends with the number of the others.
+pub fn list_names(names: &[&str]) -> String {
+    match names {
+        [] => String::new(),
+        [name] => (*name).to_owned(),
+        [others @ .., last] if others.len() < NAMES_MAX => format!("{} and {last}", others.join(", ")),
+        _ => format!("{} and {} more", names[..NAMES_MAX - 1].join(", "), names.len() + 1 - NAMES_MAX),
+    }
+}
