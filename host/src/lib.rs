@@ -1,6 +1,7 @@
 //! Helpers for the process and the machine it runs on, shared by `brickd`, `brickfs` and `brickctl`: configuration files,
 //! logging, listeners, the limit on open files, the heap, the page cache, and facts about the host.
 
+pub mod boot_start;
 pub mod client_lease;
 pub mod config_file;
 pub mod disks;

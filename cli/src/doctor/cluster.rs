@@ -57,7 +57,9 @@ async fn ask_and_check(
     let hosts = match ask(AdminCall::InspectHosts {}).await {
         Ok(AdminResult::Hosts(hosts)) => hosts,
         Ok(other) => return Err(unexpected(&other)),
-        Err(error) => vec![HostReport { node: node.name.clone(), facts: None, error: Some(format!("{error:#}")) }],
+        Err(error) => {
+            vec![HostReport { node: node.name.clone(), error: Some(format!("{error:#}")), ..HostReport::default() }]
+        }
     };
     hosts.iter().for_each(|host| check_host(findings, host));
     let own_facts = hosts.iter().find(|host| host.node == node.name).and_then(|host| host.facts.as_ref());
@@ -108,6 +110,7 @@ fn check_versions(findings: &mut Findings, report: &ClusterReport) {
 }
 
 fn check_host(findings: &mut Findings, host: &HostReport) {
+    super::boot::check(findings, &host.node, host.boot.as_ref());
     match (&host.facts, host.error.as_deref().unwrap_or_default()) {
         (Some(facts), _) => machine::check(findings, &host.node, facts),
         (None, error) if error.contains("unknown variant") => findings

@@ -2,6 +2,7 @@
 //!
 //! It contacts only the `brickd` that any other command would use, and the nodes of the clusters that this machine belongs to.
 
+mod boot;
 mod certificates;
 mod client;
 mod client_kernel;
@@ -40,6 +41,8 @@ struct LocalNode {
     listen: Option<String>,
     /// Something shows that this machine is meant to run `brickd`.
     is_expected: bool,
+    /// It is the one that the packaged unit runs: no flag names another.
+    is_packaged: bool,
 }
 
 /// Runs the command.
@@ -92,7 +95,7 @@ fn find_local_node(findings: &mut Findings, global: &Global, args: &DoctorArgs) 
     let exists = |path: &Path| path.try_exists().unwrap_or(true);
     let has_files = exists(&socket) || state.as_ref().is_some_and(|state| exists(&Identity::path(state)));
     let is_expected = is_named || has_files || !settings.is_empty();
-    LocalNode { socket, state, listen: value("listen").filter(|_| is_configured), is_expected }
+    LocalNode { socket, state, listen: value("listen").filter(|_| is_configured), is_expected, is_packaged: !is_named }
 }
 
 async fn identify(door: &Door) -> anyhow::Result<NodeInfo> {
@@ -126,6 +129,9 @@ async fn check_local_node(findings: &mut Findings, local: &LocalNode) {
         Ok(node) => return cluster::check(findings, &door, &node, local.state.as_deref()).await,
         Err(error) => error,
     };
+    if local.is_packaged {
+        boot::check(findings, THIS_MACHINE, brickfs_host::boot_start::of_installed_unit().as_ref());
+    }
     let mut about = findings.about(Check::Service, THIS_MACHINE);
     let is_hung = match UnixStream::connect(&local.socket) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {

@@ -13,6 +13,33 @@ pub struct HostReport {
     pub facts: Option<HostFacts>,
     /// Why it did not.
     pub error: Option<String>,
+    /// Whether its `brickd` starts at boot. `None` if systemd does not run it, or if its release does not say.
+    pub boot: Option<BootStart>,
+}
+
+/// What a node sends when it is inspected. Older releases send and read only the fields of `host`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct NodeFacts {
+    /// Its kernel, disks and certificates.
+    #[serde(flatten)]
+    pub host: HostFacts,
+    /// See `HostReport::boot`.
+    #[serde(default)]
+    pub boot: Option<BootStart>,
+}
+
+/// Whether systemd starts the unit of a `brickd` at boot.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BootStart {
+    /// The unit, such as `brickd.service`.
+    pub unit: String,
+    /// Another unit wants or requires it.
+    pub is_enabled: bool,
+    /// It is masked, so nothing can start it.
+    pub is_masked: bool,
+    /// Why systemd's files could not be read. The flags then mean nothing.
+    pub error: Option<String>,
 }
 
 /// The kernel, disks and certificates of a node.

@@ -126,7 +126,7 @@ pub enum BrickOrder {
     Announce(Announcement),
     /// Answers the node's cluster state, for a node that rebuilds the Raft log.
     ClusterState {},
-    /// Answers the node's `HostFacts`.
+    /// Answers the node's `NodeFacts`.
     Inspect {},
     /// Answers a `BrickStatus` for each brick of a volume, once the node follows a state that is new enough.
     Status {

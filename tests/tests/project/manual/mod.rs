@@ -11,6 +11,7 @@ mod peer_probe;
 mod procedures;
 mod reference;
 mod transcript;
+mod witness;
 
 use brickfs_tests::at::At as _;
 use brickfs_tests::run::project_dir;
