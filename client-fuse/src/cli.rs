@@ -364,6 +364,7 @@ fn apply_option(plan: &mut MountPlan, option: &str) -> Result<bool, ArgumentErro
         ("bundle", Some(path)) => plan.bundle = Some(path.into()),
         ("log-file", Some(path)) => plan.log_file = Some(whole("log-file", path.into())?),
         ("log-level", Some(level)) => plan.log_filter = Some(read_log_level(level)?),
+        (name, Some(value)) if mount_options::is_harmless_gluster_option(name, value) => {}
         // Read already.
         ("config", Some(_)) => {}
         _ => return Ok(plan.kernel.apply(option)),

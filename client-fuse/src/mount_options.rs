@@ -1,5 +1,6 @@
 //! The generic options of mount(8): how a list of them is split, which become flags of mount(2), and which are ignored.
 
+use brickfs_common::spelling::parse_switch;
 use rustix::mount::MountFlags;
 
 /// Each flag with the option that sets it and the option that clears it.
@@ -26,6 +27,18 @@ const IGNORED: &str = "defaults auto noauto _netdev nofail user users nouser own
 /// Prefixes of such options, and of those that the kernel shows for a mount and mount(8) passes back with `remount`.
 const IGNORED_PREFIXES: &str =
     "x- X- user= helper= uhelper= fsname= subtype= comment= user_id= group_id= rootmode= max_read= blksize=";
+
+/// GlusterFS's options that tune its client or allow it to cache. Without them a mount is at least as consistent.
+const GLUSTER_TUNING: &str = "attribute-timeout entry-timeout negative-timeout gid-timeout fetch-attempts use-readdirp \
+    reader-thread-count lru-limit invalidate-limit background-qlen congestion-threshold";
+
+/// Whether an option of GlusterFS can be ignored without breaking a promise that it makes.
+pub fn is_harmless_gluster_option(name: &str, value: &str) -> bool {
+    match name {
+        "direct-io-mode" => value.eq_ignore_ascii_case("auto") || parse_switch(value).is_ok_and(|is_on| !is_on),
+        _ => GLUSTER_TUNING.split_whitespace().any(|known| known == name),
+    }
+}
 
 /// Splits a list at its commas. An SELinux context may contain commas inside double quotes.
 pub fn split(list: &str) -> Vec<&str> {
@@ -65,13 +78,8 @@ pub fn split_servers(list: &str) -> Vec<&str> {
 /// What to do about an unknown option.
 pub fn advice_for(option: &str) -> &'static str {
     match option.split('=').next().unwrap_or_default() {
-        "attribute-timeout" | "entry-timeout" | "negative-timeout" => {
-            "changes by other mounts show at once, or within 1 s with the option loose"
-        }
-        "fetch-attempts" | "retry" => {
-            "a mount retries for as long as its option timeout=SECONDS says, or forever with bg"
-        }
-        "direct-io-mode" => "programs bypass the page cache with O_DIRECT, so leave it out",
+        "retry" => "a mount retries for as long as its option timeout=SECONDS says, or forever with bg",
+        "direct-io-mode" => "leave it out, or use the option gateway to bypass the page cache for every file",
         "noacl" => "ACLs are always on",
         _ => "see brickfs --help",
     }

@@ -65,3 +65,17 @@ fn acl_log_level_and_other_spellings_of_values_are_accepted() {
         Ok(())
     });
 }
+
+#[test]
+fn tuning_options_are_accepted_but_not_a_demand_for_direct_io() {
+    case(MOUNT, |case| {
+        let (cluster, dir) = (Cluster::in_memory(case)?, case.in_memory()?);
+        let options =
+            "attribute-timeout=0,entry-timeout=600,negative-timeout=1,fetch-attempts=10,direct-io-mode=disable";
+        Mount::start(&cluster.socket(), "localhost:vol", &dir.join("point"), &["-o", options])?.unmount()?;
+        let mut brickfs = Command::new(program("brickfs")?);
+        let line = run(brickfs.arg("localhost:vol").arg(dir.join("point")).args(["-o", "direct-io-mode=enable"]))?;
+        ensure!(line.refused(1)?.contains("the option gateway"));
+        Ok(())
+    });
+}
