@@ -2,6 +2,7 @@
 
 mod adapter;
 mod attributes;
+mod backup_servers;
 mod cli;
 mod daemon;
 mod device;

@@ -1,6 +1,7 @@
 //! Which way a mount goes: to the `brickd` of this machine, if that is meant, else over the network with an installed
-//! client bundle (`brickctl client install`).
+//! client bundle (`brickctl client install`). While that `brickd` is down, see `backup_servers`.
 
+use crate::backup_servers::{self, names_this_machine};
 use crate::cli::{DEFAULT_SOCKET, MountPlan};
 use crate::hosts::is_this_machine;
 use anyhow::{Context as _, anyhow, ensure};
@@ -10,8 +11,12 @@ use brickfs_client::security::installed::{Installed, addresses_for, choose, dir_
 use brickfs_client::volume::{ConnectError, ConnectOptions, Target, Volume};
 use brickfs_common::cluster::address::{DEFAULT_PORT, TypedHost, parse_address};
 use rustix::fs::{Access, AtFlags};
+use std::cell::LazyCell;
 use std::net::ToSocketAddrs as _;
 use std::path::{Path, PathBuf};
+
+const GET_BUNDLE: &str = "make one on a node with 'brickctl client add NAME --out FILE', and install it here with \
+                          'brickctl client install FILE'";
 
 /// A volume that has accepted the session.
 pub struct Connected {
@@ -49,6 +54,21 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
+impl Failure {
+    /// Whether the server is down, starting or unwell, rather than the mount mistaken.
+    fn may_pass(&self) -> bool {
+        self.is_temporary || self.is_outage
+    }
+
+    /// One line for the failures of several ways.
+    fn of_all(failures: Vec<Failure>) -> Failure {
+        let reasons: Vec<String> = failures.iter().map(|failure| format!("{:#}", failure.error)).collect();
+        let is_temporary = failures.iter().any(|failure| failure.is_temporary);
+        let is_outage = failures.iter().any(|failure| failure.is_outage);
+        Failure { error: anyhow!(reasons.join("; ")), is_temporary, is_outage }
+    }
+}
+
 /// The protocol carries a refusal only as text.
 fn names_outage(reason: &str) -> bool {
     let outages = ["not responding", "is being closed", "closed during the handshake", "voter is unreachable"];
@@ -59,38 +79,48 @@ fn names_outage(reason: &str) -> bool {
 
 /// Tries every way to the volume of a plan once.
 pub fn connect(plan: &MountPlan) -> Result<Connected, Failure> {
-    let with_source = |volume| Connected { source: source_of(plan, "localhost", &volume), volume, warning: None };
-    if let Some(socket) = &plan.socket {
-        return Ok(with_source(connect_local(plan, socket.clone())?));
+    let connected = match (&plan.socket, &plan.bundle) {
+        (Some(socket), _) => connect_at_socket(plan, socket)?,
+        (None, Some(file)) if matches!(file.try_exists(), Ok(false)) => {
+            return Err(anyhow!("the client bundle {} does not exist: {GET_BUNDLE}", file.display()).into());
+        }
+        (None, Some(file)) => connect_away(plan, &Installed::read(file)?)?,
+        (None, None) => connect_any_way(plan)?,
+    };
+    Ok(connected)
+}
+
+fn connect_at_socket(plan: &MountPlan, socket: &Path) -> Result<Connected, Failure> {
+    let local = match connect_local(plan, socket.to_owned()) {
+        Ok(volume) => return Ok(locally(plan, volume)),
+        Err(error) => Failure::from(error),
+    };
+    if !local.may_pass() {
+        return Err(local);
     }
-    if let Some(file) = &plan.bundle {
-        return Ok(connect_away(plan, &Installed::read(file)?)?);
+    match connect_to_backups(plan, socket) {
+        Ok(Some(connected)) => Ok(connected),
+        Ok(None) => Err(local),
+        Err(error) => Err(Failure::of_all(vec![local, error.into()])),
     }
-    let dir = dir_of(&plan.config);
+}
+
+/// Tries the local `brickd`, then the installed bundles, then the backup servers with this node's certificate.
+fn connect_any_way(plan: &MountPlan) -> Result<Connected, Failure> {
+    let (socket, dir) = (Path::new(DEFAULT_SOCKET), dir_of(&plan.config));
     let (installed, damaged) = load(&dir)?;
     let has_bundles = !installed.is_empty() || !damaged.is_empty();
     let mut failures: Vec<Failure> = damaged.into_iter().map(|reason| anyhow!(reason).into()).collect();
-    let names_this_machine = || plan.hosts.iter().any(|typed| typed.port.is_none() && is_this_machine(&typed.host));
+    let means_this_machine = LazyCell::new(|| plan.hosts.iter().any(names_this_machine));
+    let is_node = LazyCell::new(|| backup_servers::may_be_node(socket));
     let chosen = choose(&installed, &plan.hosts, brickfs_common::snapshot::split_name(&plan.volume).0);
     let has_no_choice = chosen.as_ref().is_ok_and(Vec::is_empty);
-    if Path::new(DEFAULT_SOCKET).exists() || !has_bundles || has_no_choice && names_this_machine() {
+    let mut local = None;
+    if socket.exists() || has_no_choice && (*is_node || *means_this_machine) {
         match connect_here(plan) {
-            Ok(volume) => return Ok(with_source(volume)),
-            Err(error) if has_bundles => failures.push(error.into()),
-            Err(error) if names_this_machine() => return Err(error.into()),
-            Err(error) => {
-                let hint = "a machine that is not a node of the cluster needs a client bundle \
-                            ('brickctl client install BUNDLE'), and none is installed";
-                let failure = Failure::from(error);
-                return Err(Failure { error: anyhow!("{:#}; {hint}", failure.error), ..failure });
-            }
+            Ok(volume) => return Ok(locally(plan, volume)),
+            Err(error) => local = Some(Failure::from(error)),
         }
-    }
-    if has_no_choice {
-        failures.push(Failure::from(match plan.volume.as_str() {
-            "" => anyhow!("no client bundle in {} is for mounting", dir.display()),
-            volume => anyhow!("no client bundle in {} is for the volume '{volume}'", dir.display()),
-        }));
     }
     for installed in chosen? {
         match connect_away(plan, installed) {
@@ -98,10 +128,46 @@ pub fn connect(plan: &MountPlan) -> Result<Connected, Failure> {
             Err(error) => failures.push(error.into()),
         }
     }
-    let reasons: Vec<String> = failures.iter().map(|failure| format!("{:#}", failure.error)).collect();
-    let is_temporary = failures.iter().any(|failure| failure.is_temporary);
-    let is_outage = failures.iter().any(|failure| failure.is_outage);
-    Err(Failure { error: anyhow!(reasons.join("; ")), is_temporary, is_outage })
+    if local.as_ref().is_none_or(Failure::may_pass) && *is_node {
+        match connect_to_backups(plan, socket) {
+            Ok(Some(connected)) => return Ok(connected),
+            Ok(None) => {}
+            Err(error) => {
+                let has_answer = error.is::<ConnectError>();
+                let failure = Failure::from(error);
+                // If the hosts have refused this node, waiting for its brickd does not help.
+                if has_answer && !failure.may_pass() && !*means_this_machine {
+                    local = None;
+                }
+                failures.push(failure);
+            }
+        }
+    }
+    if has_no_choice && (has_bundles || !*means_this_machine || !*is_node) {
+        failures.push(anyhow!("{}: {GET_BUNDLE}", describe_lack(&dir, has_bundles, &plan.volume)).into());
+    }
+    Err(Failure::of_all(local.into_iter().chain(failures).collect()))
+}
+
+/// Says that no bundle fits a volume, which is empty if none was named.
+fn describe_lack(dir: &Path, has_bundles: bool, volume: &str) -> String {
+    let dir = dir.display();
+    match (has_bundles, volume) {
+        (false, _) => format!("a machine that is not a node of the cluster needs a client bundle, and {dir} has none"),
+        (true, "") => format!("no client bundle in {dir} is for mounting"),
+        (true, volume) => format!("no client bundle in {dir} is for the volume '{volume}'"),
+    }
+}
+
+fn locally(plan: &MountPlan, volume: Volume) -> Connected {
+    Connected { source: source_of(plan, "localhost", &volume), volume, warning: None }
+}
+
+fn connect_to_backups(plan: &MountPlan, socket: &Path) -> anyhow::Result<Option<Connected>> {
+    let options = options(plan, Target::Sockets(vec![socket.to_owned()]), plan.volume.clone());
+    let volume = backup_servers::connect(socket, &plan.hosts, options).context("backup servers")?;
+    let warning = "the local brickd is unavailable, so this mount uses the other nodes until it is back";
+    Ok(volume.map(|volume| Connected { warning: Some(warning.to_owned()), ..locally(plan, volume) }))
 }
 
 fn options(plan: &MountPlan, target: Target, volume: String) -> ConnectOptions {

@@ -38,6 +38,15 @@ pub struct Grpc {
     /// The channel of the last stream, if it may carry another one. That of a Unix socket may not: passed files are counted
     /// for each connection, and a channel reconnects by itself.
     channel: Option<Channel>,
+    /// Where a session with `Target::Beside` looks for any node, as long as it knows none.
+    backups: Vec<String>,
+}
+
+impl Grpc {
+    /// A connection to the first of these addresses at which a node accepts this machine's node certificate.
+    pub fn to_any_of(backups: Vec<String>) -> Grpc {
+        Grpc { channel: None, backups }
+    }
 }
 
 impl Connection for Grpc {
@@ -57,6 +66,10 @@ impl Connection for Grpc {
             let (replies, channel) = match (reopened, &options.target) {
                 (Some(Ok(opened)), _) => opened,
                 (_, Target::Sockets(sockets)) => open_at_any(handshake, sockets).await?,
+                (_, Target::Beside) if handshake.node().is_none() && !self.backups.is_empty() => {
+                    let credentials = node_credentials(handshake).map_err(ConnectError::Refused)?;
+                    open_at_first(handshake, self.backups.clone(), &credentials).await?
+                }
                 (_, Target::Beside) => open_beside(handshake).await?,
                 (_, Target::Away(away)) => open_away(handshake, away).await?,
             };
@@ -100,14 +113,21 @@ async fn open_at(handshake: &Handshake, path: &Path) -> Result<Opened, ConnectEr
 /// Tries each address in turn, and once the node is known what that has told of its own.
 async fn open_away(handshake: &Handshake, away: &Away) -> Result<Opened, ConnectError> {
     let addresses = addresses_of(away.addresses(), handshake.node(), handshake.0.view.nodes());
+    open_at_first(handshake, addresses, away.credentials()).await
+}
+
+async fn open_at_first(
+    handshake: &Handshake,
+    addresses: Vec<String>,
+    credentials: &Arc<Credentials>,
+) -> Result<Opened, ConnectError> {
     let (mut reasons, mut refusal) = (Vec::new(), None);
     for address in addresses {
         let no_node = |reason: String| match is_revoked(&reason) {
             true => ConnectError::Removed,
             false => ConnectError::NoAddress(format!("{address}: {}", explain(&reason))),
         };
-        let tls =
-            ClientTls::member(away.credentials(), handshake.node()).map_err(|error| no_node(error.to_string()))?;
+        let tls = ClientTls::member(credentials, handshake.node()).map_err(|error| no_node(error.to_string()))?;
         match open_over_tls(handshake, vec![address.clone()], tls, &no_node).await {
             Ok(opened) => return Ok(opened),
             // Another node may know better: this one may not have heard of the client, or of the volume, yet.
@@ -136,18 +156,20 @@ async fn open_beside(handshake: &Handshake) -> Result<Opened, ConnectError> {
 fn tls_beside(handshake: &Handshake, node: NodeId) -> Result<ClientTls, String> {
     let credentials = match handshake.0.view.credentials() {
         Some(credentials) => credentials,
-        None => {
-            let path = handshake.0.view.identity_path().ok_or("this machine has no certificate for it")?;
-            let identity = Identity::load_file(&path).map_err(|error| format!("{error:#}"))?;
-            let identity = identity.ok_or_else(|| format!("{} does not exist", path.display()))?;
-            let credentials = Credentials::new(identity, Revocations::default());
-            // The other nodes may have dropped the old CA while this machine's node was down.
-            let next = Identity::load_file(&brickfs_transport::security::trust::next_identity_path(&path));
-            credentials.change_trust(|trust| trust.next = next.ok().flatten().map(Arc::new));
-            credentials
-        }
+        None => node_credentials(handshake)?,
     };
     ClientTls::member(&credentials, Some(node)).map_err(|error| error.to_string())
+}
+
+fn node_credentials(handshake: &Handshake) -> Result<Arc<Credentials>, String> {
+    let path = handshake.0.view.identity_path().ok_or("this machine has no certificate for it")?;
+    let identity = Identity::load_file(&path).map_err(|error| format!("{error:#}"))?;
+    let identity = identity.ok_or_else(|| format!("{} does not exist", path.display()))?;
+    let credentials = Credentials::new(identity, Revocations::default());
+    // The other nodes may have dropped the old CA while this machine's node was down.
+    let next = Identity::load_file(&brickfs_transport::security::trust::next_identity_path(&path));
+    credentials.change_trust(|trust| trust.next = next.ok().flatten().map(Arc::new));
+    Ok(credentials)
 }
 
 /// Opens and closes a second connection to a session's node, without a handshake, which would end the session.

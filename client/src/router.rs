@@ -3,6 +3,7 @@
 //! The first session is with the node that the user named. Every other node with a brick of the volume gets one too, in the
 //! background, even if it has no primary: it can send news when the others cannot, and is ready for a failover.
 
+mod backups;
 mod resume;
 
 use crate::away::Away;
@@ -71,11 +72,15 @@ struct Following {
 impl Link {
     /// Starts a session whose first handshake has to succeed.
     fn connect(shared: Session) -> Result<Link, ConnectError> {
+        Link::connect_over(shared, Grpc::default())
+    }
+
+    fn connect_over(shared: Session, connection: Grpc) -> Result<Link, ConnectError> {
         let (shared, (sender, connected)) = (Arc::new(shared), mpsc::channel());
         let theirs = shared.clone();
         // The caller may be running on another runtime, so even the handshake runs on the new thread.
         let connect = move || {
-            let (runtime, mut connection) = (new_runtime()?, Box::<Grpc>::default());
+            let (runtime, mut connection) = (new_runtime()?, Box::new(connection));
             let replies = runtime.block_on(connection.open(&Handshake(theirs.clone()), false))?;
             Ok((reconnect::tasks(&theirs, connection, Some(replies)), theirs, runtime))
         };

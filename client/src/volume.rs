@@ -19,6 +19,7 @@ use brickfs_common::leases::{FileVersion, Lease, LeaseEvent};
 use brickfs_common::replicate::position::Position;
 use brickfs_common::writeback::{Offer, Queued, Status};
 use brickfs_transport::round_trips::{Leg, RoundTrip};
+use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, mpsc};
 use std::time::{Duration, Instant};
@@ -49,6 +50,18 @@ impl Volume {
     /// Connects and greets; fails at once when no server answers or it refuses.
     pub fn connect(options: ConnectOptions) -> Result<Volume, ConnectError> {
         Router::connect(options, 0).map(Volume::over)
+    }
+
+    /// Connects on a node whose `brickd` does not answer at the socket in `options`. `own_node` is that node's ID and
+    /// the file with its certificate. One of the `backups` (`HOST:PORT`) has to answer. The socket is used once
+    /// `brickd` is back.
+    #[doc(hidden)]
+    pub fn connect_through_backups(
+        options: ConnectOptions,
+        own_node: (NodeId, PathBuf),
+        backups: Vec<String>,
+    ) -> Result<Volume, ConnectError> {
+        Router::connect_through_backups(options, own_node, backups).map(Volume::over)
     }
 
     /// Connects as a mirror, which may change the volume only while that is a mirror's target.

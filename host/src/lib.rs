@@ -15,4 +15,5 @@ pub mod misplaced;
 pub mod mount_table;
 pub mod open_files;
 pub mod page_cache;
+pub mod state_dir;
 pub mod stderr_log;

@@ -19,7 +19,7 @@ mod workers;
 
 use anyhow::{Context as _, bail};
 use brick::host::Host;
-use brickfs_host::{heap, open_files, stderr_log};
+use brickfs_host::{heap, open_files, state_dir, stderr_log};
 use brickfs_proto::{CONNECTION_WINDOW_BYTES, FRAME_BYTES, STREAM_WINDOW_BYTES};
 use brickfs_transport::same_host::polling::{self, Activity};
 use brickfs_transport::same_host::unix_socket::QuietSocket;
@@ -241,6 +241,9 @@ async fn serve(
         tokio::spawn(spares);
         bricks_are_served.send_replace(true);
         let listener = listen(&config.socket).await?;
+        if let Err(error) = state_dir::record(&config.socket, &config.state) {
+            tracing::warn!(%error, "cannot record the state directory beside the socket; mounts will look in brickd.toml");
+        }
         let listening = config.listen.map_or_else(|| "none".to_owned(), |address| address.to_string());
         tracing::info!(socket = %config.socket.display(), listen = listening, state = %config.state.display(), "serving");
         systemd::notify_ready();

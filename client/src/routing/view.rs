@@ -125,6 +125,18 @@ impl VolumeView {
         VolumeView { known: RwLock::new(known), ..VolumeView::default() }
     }
 
+    /// The first view of another client of the same machine and volume: it also knows the map.
+    pub fn for_same_volume(&self) -> VolumeView {
+        let copy = |flag: &AtomicBool| AtomicBool::new(flag.load(Ordering::Relaxed));
+        let Known { applied, map, nodes, identity_path, .. } = &*self.read();
+        let (map, nodes, identity_path) = (map.clone(), nodes.clone(), identity_path.clone());
+        VolumeView {
+            known: RwLock::new(Known { applied: *applied, map, nodes, identity_path, ..Known::default() }),
+            has_file_handles: copy(&self.has_file_handles),
+            ..VolumeView::default()
+        }
+    }
+
     /// Takes over news that are not older than what is known; answers whether they are.
     pub fn take_over(&self, news: &VolumeNews) -> Result<bool, serde_json::Error> {
         let map: VolumeMap = serde_json::from_slice(&news.map_json)?;

@@ -57,6 +57,11 @@ impl Session {
         self.lock().lease
     }
 
+    /// Assumes the lease duration of another node, until this session's own node has answered a handshake.
+    pub(crate) fn assume_lease(&self, lease: Duration) {
+        self.lock().lease = lease;
+    }
+
     /// The node wants to be asked for all that is read over this session from now on.
     pub(crate) fn void_files(&self) {
         self.lock().are_files_void = true;

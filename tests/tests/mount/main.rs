@@ -1,6 +1,7 @@
 //! The FUSE client and its session with a server: mounting, caches, concurrency, resource limits and bad input.
 
 mod appended_files;
+mod backup_servers;
 mod bad_input;
 mod cache_leases;
 mod concurrency;
@@ -24,6 +25,7 @@ mod leases_in_rebalances;
 mod lock_queries;
 mod maildir;
 mod malformed_messages;
+mod missing_bundle;
 mod mounting;
 mod open_readers;
 mod pasted_credentials;
