@@ -25,7 +25,7 @@ const HELP_TEMPLATE: &str = "\
 
 Arguments:
   [SOURCE]      The volume, as HOST[,HOST...]:/VOLUME[/SUBDIRECTORY] [default: the volume named in
-                /etc/brickfs/client.toml, else the only volume of this node or of the installed client bundle]
+                /etc/brickfs/client.toml, else the volume of the installed client bundle, else the only started volume]
   <MOUNTPOINT>  The directory to mount it on
 
 {all-args}{after-help}";

@@ -79,7 +79,7 @@ fn names_outage(reason: &str) -> bool {
 
 /// Tries every way to the volume of a plan once.
 pub fn connect(plan: &MountPlan) -> Result<Connected, Failure> {
-    let connected = match (&plan.socket, &plan.bundle) {
+    let mut connected = match (&plan.socket, &plan.bundle) {
         (Some(socket), _) => connect_at_socket(plan, socket)?,
         (None, Some(file)) if matches!(file.try_exists(), Ok(false)) => {
             return Err(anyhow!("the client bundle {} does not exist: {GET_BUNDLE}", file.display()).into());
@@ -87,6 +87,15 @@ pub fn connect(plan: &MountPlan) -> Result<Connected, Failure> {
         (None, Some(file)) => connect_away(plan, &Installed::read(file)?)?,
         (None, None) => connect_any_way(plan)?,
     };
+    if connected.volume.was_chosen() {
+        let name = &connected.volume.map().name;
+        let choice = format!(
+            "chose the volume '{name}' only because the cluster's other volumes are not started: name it, as in \
+             HOST:/{name}, or set 'volume' in {}",
+            plan.config.display()
+        );
+        connected.warning = Some(connected.warning.map_or(choice.clone(), |other| format!("{choice}; {other}")));
+    }
     Ok(connected)
 }
 

@@ -64,6 +64,12 @@ impl Volume {
         Router::connect_through_backups(options, own_node, backups).map(Volume::over)
     }
 
+    /// Whether no volume was named, and the node has chosen this one because the cluster's others are not started.
+    #[doc(hidden)]
+    pub fn was_chosen(&self) -> bool {
+        self.links.first().view.was_chosen.load(Ordering::Relaxed)
+    }
+
     /// Connects as a mirror, which may change the volume only while that is a mirror's target.
     #[doc(hidden)]
     pub fn connect_as_mirror(options: ConnectOptions) -> Result<Volume, ConnectError> {

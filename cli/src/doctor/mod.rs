@@ -8,6 +8,7 @@ mod client;
 mod client_kernel;
 mod cluster;
 mod config;
+mod default_volume;
 mod findings;
 mod health;
 mod machine;
@@ -70,6 +71,7 @@ pub fn run(global: &Global, args: &DoctorArgs) -> anyhow::Result<Outcome> {
     }
     if global.via_host.is_none() {
         mounts::check(&mut findings);
+        default_volume::check(&mut findings, &args.client_config);
     }
     // A name lookup that has timed out must not delay the exit.
     runtime.shutdown_background();

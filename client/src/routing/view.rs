@@ -34,6 +34,8 @@ pub(crate) struct VolumeView {
     losses_count: AtomicU64,
     /// Whether a server has offered `FEATURE_FILE_HANDLES`.
     pub has_file_handles: AtomicBool,
+    /// Whether a server has set `FEATURE_VOLUME_WAS_CHOSEN`.
+    pub was_chosen: AtomicBool,
     /// Feature bits that every handshake has beyond the usual ones.
     pub extra_features: AtomicU64,
     /// Whether the client has locks.
@@ -133,6 +135,7 @@ impl VolumeView {
         VolumeView {
             known: RwLock::new(Known { applied: *applied, map, nodes, identity_path, ..Known::default() }),
             has_file_handles: copy(&self.has_file_handles),
+            was_chosen: copy(&self.was_chosen),
             ..VolumeView::default()
         }
     }

@@ -13,8 +13,8 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::FEATURE_FILE_HANDLES;
 use brickfs_common::fop::{
-    FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_NO_LOCKS, FEATURE_RINGS, FEATURE_STAND_IN, FEATURE_STRIPES, FopReply,
-    Hello, VolumeNews, Welcome,
+    FEATURE_ELASTIC, FEATURE_LENT_DATA, FEATURE_NO_LOCKS, FEATURE_RINGS, FEATURE_STAND_IN, FEATURE_STRIPES,
+    FEATURE_VOLUME_WAS_CHOSEN, FopReply, Hello, VolumeNews, Welcome,
 };
 use brickfs_common::ids::SetId;
 use brickfs_common::leases::FEATURE_LOCAL_OPENS;
@@ -127,6 +127,7 @@ impl Session {
             self.note_reclaimed();
         }
         self.view.has_file_handles.fetch_or(welcome.features & FEATURE_FILE_HANDLES != 0, Ordering::Relaxed);
+        self.view.was_chosen.fetch_or(welcome.features & FEATURE_VOLUME_WAS_CHOSEN != 0, Ordering::Relaxed);
         self.hear(&welcome.news)?;
         if let Some(root) = welcome.root {
             self.view.set_root(root);

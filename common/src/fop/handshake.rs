@@ -110,3 +110,5 @@ pub const FEATURE_ELASTIC: u64 = 8;
 pub const FEATURE_STRIPES: u64 = 16;
 /// Feature of a session: its client holds no lock on any node and waits for none. Each `Fop::Renew` says whether that is still so.
 pub const FEATURE_NO_LOCKS: u64 = 1 << 32;
+/// Feature of a session, set by the node: the client has named no volume, and the cluster has others that are not served.
+pub const FEATURE_VOLUME_WAS_CHOSEN: u64 = 1 << 37;

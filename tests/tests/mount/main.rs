@@ -9,6 +9,7 @@ mod config_files;
 mod consistency;
 mod copy_up;
 mod counted;
+mod default_volume;
 mod directory_times;
 mod failed_checks;
 mod failed_lookups;

@@ -317,6 +317,13 @@ impl Host {
         }
     }
 
+    /// Whether a handshake leaves the choice of its volume to this node, although the cluster has several.
+    pub fn has_to_choose(&self, hello: &Hello) -> bool {
+        let volumes = lock(&self.context.ways.volumes);
+        let count = volumes.values().filter(|volume| split_name(&volume.map.name).1.is_none()).count();
+        hello.volume.is_empty() && hello.volume_id.is_none() && count > 1
+    }
+
     /// What all clients of a volume have to know about it now.
     pub fn news(&self, served: &Served) -> Result<VolumeNews, String> {
         // In this order, the news never claim a newer state than their map has.

@@ -7,7 +7,7 @@ use crate::brick::host::Served;
 use crate::brick::session::visitors::Visitor;
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::FEATURE_FILE_HANDLES;
-use brickfs_common::fop::{Hello, ObjectRef, VolumeNews, Welcome};
+use brickfs_common::fop::{FEATURE_VOLUME_WAS_CHOSEN, Hello, ObjectRef, VolumeNews, Welcome};
 use brickfs_common::ids::VolumeId;
 use brickfs_common::lock_proofs::FEATURE_READ_ONLY;
 use brickfs_common::name::Name;
@@ -88,7 +88,7 @@ async fn accept(service: &FopsService, hello: &Hello, owner: Option<Owner>, ende
     if hello.cluster.is_some_and(|cluster| cluster != host.cluster) {
         return Err(format!("this node belongs to cluster {}", host.cluster));
     }
-    let served = host.find_volume(hello)?;
+    let (served, has_to_choose) = (host.find_volume(hello)?, host.has_to_choose(hello));
     let changes = served.changes();
     let opening = Routes::open(served, (host.node(), owner), hello, ender);
     let (routes, accepted) = timeout(BRICK_TIMEOUT, opening).await.map_err(|_| NOT_RESPONDING)??;
@@ -96,9 +96,10 @@ async fn accept(service: &FopsService, hello: &Hello, owner: Option<Owner>, ende
         // It may have forgotten its clients already, and would tell this one that its locks are lost.
         return Err(format!("volume '{}' is being closed on this node", routes.served.map().name));
     }
+    let was_chosen = if has_to_choose { FEATURE_VOLUME_WAS_CHOSEN } else { 0 };
     let welcome = Welcome {
         protocol,
-        features: FEATURE_FILE_HANDLES,
+        features: FEATURE_FILE_HANDLES | was_chosen,
         lease_ms: client_lease().as_millis() as u32,
         locks_lost: accepted.locks_lost,
         node: host.node(),
