@@ -6,10 +6,12 @@ LXC_FILES = $(PREFIX)/share/brickfs/lxc
 SHARE = $(DESTDIR)$(PREFIX)/share
 CARGO ?= cargo
 VERSION := $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-BINARIES := brickd brickfs brickctl
+# Earlier releases build only these.
+MAIN_BINARIES := brickd brickfs brickctl
+BINARIES := $(MAIN_BINARIES) brickfs-gluster-copy
 HELPERS := mount.brickfs umount.fuse.brickfs
 UNITS := brickd.service brickfs-mirror@.service
-PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli
+PROGRAMS := -p brickfs-server -p brickfs-client-fuse -p brickfs-cli -p brickfs-gluster-copy
 # mount(8) looks for brickfs in these directories only.
 MOUNT_PATH := /usr/sbin /usr/bin /sbin /bin
 SOAK_ROUNDS ?= 10
@@ -349,7 +351,7 @@ target/releases/%/bin:
 	git merge-base --is-ancestor a2e22de7 $* || : >$(@D)/source/client/examples/released_api/types_0_4.rs
 	cd $(@D)/source && CARGO_INCREMENTAL=0 $(CARGO) build --locked --target-dir target --workspace $(NOT_TESTED) \
 	  --bins --example released_api
-	cp $(addprefix $(@D)/source/target/debug/,$(BINARIES)) $@.new/
+	cp $(addprefix $(@D)/source/target/debug/,$(MAIN_BINARIES)) $@.new/
 	mv $@.new $@
 	rm -rf $(@D)/source
 
@@ -423,7 +425,6 @@ install: $(if $(INSTALL_FROM),,release)
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
 	mkdir -p "$(DESTDIR)/etc/brickfs"
 	for binary in $(BINARIES); do install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
-	install -m 0755 deploy/bin/brickfs-gluster-copy "$(DESTDIR)$(PREFIX)/bin/"
 	for helper in $(HELPERS); do sed 's|^PATH="|&$(PREFIX)/bin:|' deploy/sbin/$$helper > "$(DESTDIR)/sbin/$$helper" && \
 	  chmod 0755 "$(DESTDIR)/sbin/$$helper" || exit 1; done
 	case " $(MOUNT_PATH) " in *" $(PREFIX)/bin "*) ;; *) \
@@ -444,7 +445,7 @@ install: $(if $(INSTALL_FROM),,release)
 
 uninstall:
 	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana" "$(SHARE)/brickfs/export"
-	for binary in $(BINARIES) brickfs-gluster-copy; do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
+	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
 	rm -f $(HELPERS:%="$(DESTDIR)/sbin/%") $(UNITS:%="$(DESTDIR)/etc/systemd/system/%")
 	for file in deploy/lxc/*; do rm -f "$(DESTDIR)$(LXC_FILES)/$${file##*/}"; done

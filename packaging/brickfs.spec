@@ -38,7 +38,7 @@ umount(8) and /etc/fstab.
 Summary: Distributed, replicated network file system (management)
 Requires: e2fsprogs
 # Not every release of RHEL has erofs-utils. Only container images need it.
-Recommends: erofs-utils, rsync, squashfs-tools
+Recommends: erofs-utils, squashfs-tools
 
 %description cli
 This package has brickctl, which manages BrickFS clusters, volumes and client
@@ -49,7 +49,7 @@ root="%{buildroot}"
 share="$root/usr/share"
 
 cd "%{stage}"
-install -D -m 0755 -s -t "$root/usr/bin" brickd brickfs brickctl
+install -D -m 0755 -s -t "$root/usr/bin" brickd brickfs brickctl brickfs-gluster-copy
 install -D -m 0644 -t "$root/usr/lib/systemd/system" *.service
 install -D -m 0644 -t "$share/man/man8" share/man/man8/*
 ln -s brickfs.8.gz "$share/man/man8/mount.brickfs.8.gz"
@@ -62,7 +62,6 @@ install -D -m 0644 -t "$share/brickfs/lxc" lxc/*.conf
 cd "%{checkout}"
 # mount(8) looks in /sbin, which leads here. Since Fedora 42, /usr/sbin is itself a link to /usr/bin, which rpm follows.
 install -D -m 0755 -t "$root/usr/sbin" deploy/sbin/*
-install -m 0755 -t "$root/usr/bin" deploy/bin/*
 install -D -m 0644 -t "$root/etc/brickfs" deploy/etc/*.toml
 install -D -m 0755 -t "$share/brickfs/lxc" deploy/lxc/*.sh
 for directory in export grafana prometheus; do
@@ -140,3 +139,7 @@ fi
 /usr/share/bash-completion/completions/brickctl
 /usr/share/fish/vendor_completions.d/brickctl.fish
 /usr/share/zsh/site-functions/_brickctl
+/usr/share/man/man8/brickfs-gluster-copy.8.gz
+/usr/share/bash-completion/completions/brickfs-gluster-copy
+/usr/share/fish/vendor_completions.d/brickfs-gluster-copy.fish
+/usr/share/zsh/site-functions/_brickfs-gluster-copy

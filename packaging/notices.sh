@@ -1,5 +1,5 @@
 #!/bin/sh
-# Prints the licence notices of the third-party crates that brickd, brickfs and brickctl link, for the packages and the image.
+# Prints the licence notices of the third-party crates that the programs link, for the packages and the image.
 # Identical texts are printed once. It fails if it finds no licence text for a crate.
 set -eu
 export LC_ALL=C
@@ -9,8 +9,8 @@ cargo=${CARGO:-cargo}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-"$cargo" tree --locked --quiet -p brickfs-server -p brickfs-client-fuse -p brickfs-cli --edges normal,no-proc-macro \
-  --prefix none --format '{p}|{l}' >"$work/tree"
+"$cargo" tree --locked --quiet -p brickfs-server -p brickfs-client-fuse -p brickfs-cli -p brickfs-gluster-copy \
+  --edges normal,no-proc-macro --prefix none --format '{p}|{l}' >"$work/tree"
 "$cargo" metadata --locked --quiet --format-version 1 --filter-platform "$(rustc -vV | sed -n 's/^host: //p')" >"$work/metadata"
 grep -o '"manifest_path":"[^"]*"' "$work/metadata" | cut -d'"' -f4 >"$work/manifests"
 

@@ -36,6 +36,7 @@ const EDGES: &[(&str, &str)] = &[
     ("admin", "common proto client"),
     ("containers", "common client admin"),
     ("csi", "common client admin csi-proto"),
+    ("gluster-copy", "common packaging"),
     ("mirror", "common client admin"),
     ("cli", "common host client packaging admin containers csi mirror"),
     // What tests see of the product is its programs and its wire.

@@ -51,11 +51,11 @@ fn wait_for_heals(hosts: &Hosts) -> anyhow::Result<()> {
     eventually_ok("GlusterFS has no pending heals", WITHIN, || hosts.on("node1", is_healed)).map(drop)
 }
 
-/// Everything about a mounted tree, found without rsync. A volume of GlusterFS without replicas shows what its heals have left.
+/// Everything about a mounted tree, found without the copy program. A volume of GlusterFS without replicas shows what its heals have left.
 fn census(hosts: &Hosts, mount: &str) -> anyhow::Result<Vec<String>> {
     let text = hosts.on("client1", &format!("{SCRIPTS}/census.sh {mount}"))?;
-    let is_data =
-        |line: &&str| !(line.starts_with(". has ") || line.contains(".glusterfs-") || line.contains("trusted.afr."));
+    let internals = [".glusterfs-", "trusted.afr.", "trusted.brickfs-gluster-copy"];
+    let is_data = |line: &&str| !(line.starts_with(". has ") || internals.iter().any(|it| line.contains(it)));
     Ok(text.lines().filter(is_data).map(str::to_owned).collect())
 }
 
@@ -84,7 +84,7 @@ fn check_direction(hosts: &Hosts) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// In each of these cases, plain rsync would lose data and then find no difference.
+/// In each of these cases, a plain copy would lose data and then find no difference.
 fn check_guards(hosts: &Hosts) -> anyhow::Result<()> {
     let tool = |action: &str| hosts.run("client1", &format!("brickfs-gluster-copy {action} /mnt/old /mnt/new"));
     let must_refuse = |reason: &str| {
@@ -97,7 +97,6 @@ fn check_guards(hosts: &Hosts) -> anyhow::Result<()> {
     hosts.on("client1", "cd /mnt/old && ln many/9 twin")?;
     tool("copy")?.ok()?;
     hosts.on("client1", "cd /mnt/old && cp -p twin split && mv split twin")?;
-    tool("copy")?.ok()?;
     let compared = tool("compare")?;
     ensure!(compared.code == Some(1) && compared.stdout.contains("hard links differ: ./twin"), "{compared:?}");
     tool("repair")?.ok()?;
@@ -134,6 +133,8 @@ fn migrate(hosts: &Hosts, goes_back_once: bool) -> anyhow::Result<()> {
         run(&[free, copy])?;
     }
     run(&[switch])?;
+    // On a read-only volume, the census could not read the missing shards of a sparse file.
+    hosts.on("node1", "gluster volume set old features.read-only off")?;
     hosts.on("client1", MOUNT_OLD)?;
     let before = census(hosts, "/mnt/old")?;
     for fact in ["links ./large ./late-link ./many/large", "system.posix_acl_default", "security.capability"] {

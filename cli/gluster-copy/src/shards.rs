@@ -1,0 +1,82 @@
+//! Finds the shards of a GlusterFS file.
+//!
+//! A write beyond the first shard leaves the file's times as they are. Shard N is the file `/.shard/GFID.N`, which a mount for
+//! geo-replication shows. A shard that is missing or empty is a hole.
+//!
+//! Missing shards must not be read. GlusterFS creates them then, which fails on a read-only volume.
+
+use crate::node::{Fault, Node, Stat};
+use crate::xattrs;
+use std::path::Path;
+
+/// The lowest value of `features.shard-block-size`. A file keeps the value with which it was created.
+const BLOCK_SIZE_MIN: u64 = 4 << 20;
+const BLOCK_SIZE: &[u8] = b"trusted.glusterfs.shard.block-size";
+const FILE_SIZE: &[u8] = b"trusted.glusterfs.shard.file-size";
+const GFID: &[u8] = b"glusterfs.gfid.string";
+
+/// The shards of a file that has more than one.
+pub struct Shards {
+    block_size: u64,
+    gfid: String,
+    /// GlusterFS creates it with the volume's first shard.
+    directory: Option<Node>,
+}
+
+impl Shards {
+    /// Looks the file at `path` up in `root`, the mount that shows shards. `size` is the size that it has or will get.
+    pub fn of(root: &Node, path: &Path, inode: u64, size: u64) -> Result<Option<Shards>, Fault> {
+        if size <= BLOCK_SIZE_MIN {
+            return Ok(None);
+        }
+        let file = root.descend(path)?;
+        if file.stat().inode != inode {
+            return Err(Fault::Vanished);
+        }
+        // A file from before sharding was turned on lacks the attribute.
+        let Some(value) = xattrs::get(&file, BLOCK_SIZE)? else { return Ok(None) };
+        let block_size = first_number(&value).filter(|size| *size > 0).ok_or_else(|| unreadable("shard size"))?;
+        if size <= block_size {
+            return Ok(None);
+        }
+        let gfid = xattrs::get(&file, GFID)?.ok_or_else(|| unreadable("gfid"))?;
+        let gfid = String::from_utf8_lossy(&gfid).trim_end_matches('\0').to_owned();
+        // With a wrong gfid, all shards would seem to be holes.
+        if !gfid.replace('-', "").ends_with(&format!("{inode:016x}")) {
+            return Err(unreadable("gfid"));
+        }
+        Ok(Some(Shards { block_size, gfid, directory: root.child(".shard".as_ref())? }))
+    }
+
+    pub fn block_size(&self) -> u64 {
+        self.block_size
+    }
+
+    /// The attributes of a shard after the first, unless it is a hole.
+    pub fn stat(&self, index: u64) -> Result<Option<Stat>, Fault> {
+        let Some(directory) = &self.directory else { return Ok(None) };
+        Ok(directory
+            .child(format!("{}.{index}", self.gfid).as_ref())?
+            .map(|shard| *shard.stat())
+            .filter(|stat| stat.size > 0))
+    }
+}
+
+/// Fails for a file that looks too short because sharding is off. Only then do its attributes include the real size.
+pub fn check_whole(file: &Node, xattr_names: &[Vec<u8>]) -> Result<(), Fault> {
+    if xattr_names.iter().any(|name| name == FILE_SIZE) {
+        let size = xattrs::get(file, FILE_SIZE)?.as_deref().and_then(first_number);
+        if size.is_some_and(|size| size > file.stat().size) {
+            return Err(Fault::Failed("it looks too short because sharding is off: turn features.shard on".to_owned()));
+        }
+    }
+    Ok(())
+}
+
+fn first_number(value: &[u8]) -> Option<u64> {
+    value.first_chunk().copied().map(u64::from_be_bytes)
+}
+
+fn unreadable(what: &str) -> Fault {
+    Fault::Failed(format!("GlusterFS reports no valid {what} for it: see 'gluster volume heal'"))
+}
