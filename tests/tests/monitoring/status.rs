@@ -6,7 +6,7 @@ use brickfs_tests::case::case;
 use brickfs_tests::copies::VOLUME;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::MOUNT;
-use brickfs_tests::nodes::Nodes;
+use brickfs_tests::nodes::{Nodes, brick_on};
 use brickfs_tests::run::program;
 use serde_json::Value;
 use std::fs;
@@ -75,6 +75,29 @@ fn the_first_line_tells_an_outage_from_a_stopped_node_and_from_a_heal() {
         nodes.brickctl(1, &["volume", "reset", VOLUME, "job-budget"])?.ok()?;
         wait_for(nodes, "HEALTHY")?;
         mount.unmount()
+    });
+}
+
+#[test]
+fn the_new_brick_of_a_replacement_has_a_backlog() {
+    case(MOUNT, |case| {
+        let watched = Watched::start(case)?;
+        let (volume, nodes) = (&watched.volume, &watched.volume.nodes);
+        let mount = volume.mount(1, "mount")?;
+        (0..1_000).try_for_each(|n| fs::write(mount.path().join(format!("file-{n}")), [n as u8; 4_096]))?;
+        mount.unmount()?;
+        nodes.brickctl(1, &["volume", "set", VOLUME, "job-budget", "1%"])?.ok()?;
+        let (old, new) = (brick_on(2, &volume.members(0)[1].1), brick_on(3, &volume.dir.join("new")));
+        let replace = ["volume", "replace-brick", VOLUME, &old, &new, "--force", "--no-compare", "--no-wait"];
+        nodes.brickctl(1, &replace)?.ok()?;
+        wait_for(nodes, "DEGRADED: BrickFS is repairing this by itself.")?;
+        eventually_ok("the heal shows its backlog", WITHIN, || {
+            let jobs = nodes.json(1, &["status"])?["jobs"].take();
+            let heal = jobs.as_array().into_iter().flatten().find(|job| job["kind"] == "heal" && job["brick"] == new);
+            let bytes = heal.and_then(|job| job["bytes_left"].as_u64());
+            ensure!(bytes.is_some_and(|bytes| (2_000..=6_000).contains(&(bytes >> 10))), "{jobs:#}");
+            Ok(())
+        })
     });
 }
 

@@ -298,7 +298,7 @@ fn health(shard: &impl Shard, set: SetId) -> Health {
     let Some(engine) = state.brick(set) else { return Health::default() };
     let Some(replica) = &engine.replication.replica else { return Health::default() };
     let (me, now_ms, last_failure) = (replica.me, replica.now_ms(), replica.compares.last_failure.clone());
-    let others = replica.member.map().members.iter().map(|member| member.brick).filter(|brick| *brick != me);
+    let others = replica.member.map().bricks().map(|member| member.brick).filter(|brick| *brick != me);
     let progress = others.filter_map(|brick| Some((brick, replica.member.progress_of(now_ms, brick)?)));
     let progress: Vec<(BrickId, Progress)> = progress.collect();
     let leads = replica.leads;
