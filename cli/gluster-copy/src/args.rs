@@ -17,7 +17,7 @@ The procedure is in migration.md of the manual.";
 #[derive(Parser)]
 #[command(name = "brickfs-gluster-copy", version, after_help = NOTES)]
 pub struct Args {
-    /// What to do
+    /// 'copy' makes TO equal to FROM, and so also deletes; 'repair' does so and reads all files; 'compare' lists differences
     pub action: Action,
     /// The mount point of the GlusterFS volume
     pub from: PathBuf,
