@@ -60,7 +60,11 @@ def work(root: Path, files: int) -> None:
     stop, rng, changes = threading.Event(), random.Random(1), 0
     signal.signal(signal.SIGTERM, lambda *_: stop.set())
     while not stop.wait(0.05):
-        change(path_of(root, rng.randrange(files)), path_of(root, rng.randrange(files)), rng)
+        change(
+            path_of(root, rng.randrange(files)),
+            path_of(root, rng.randrange(files)),
+            rng,
+        )
         write_image(root, rng)
         changes += 1
         print(f"{changes} changes of files, and as many of the image", flush=True)
