@@ -6,9 +6,11 @@
 use crate::hosts::is_this_machine;
 use anyhow::{Context as _, anyhow};
 use brickfs_client::security::identity::Identity;
+use brickfs_client::security::revocation::Revocations;
+use brickfs_client::security::role::Serial;
 use brickfs_client::volume::{ConnectError, ConnectOptions, Volume};
 use brickfs_common::cluster::address::TypedHost;
-use brickfs_common::cluster::state::NodeState;
+use brickfs_common::cluster::state::{ClusterState, NodeState};
 use brickfs_common::cluster::stored::read_state;
 use brickfs_common::ids::NodeId;
 use brickfs_host::{boot_start, state_dir};
@@ -31,15 +33,14 @@ pub fn connect(socket: &Path, hosts: &[TypedHost], options: ConnectOptions) -> a
     let no_state = "this node's certificate was not found; if brickd has --state or --socket, set them in brickd.toml";
     let state = state_dir::find(socket)?.context(no_state)?;
     let own = Identity::load(&state)?.context(no_state)?.who().id;
-    let nodes = read_nodes(&state).unwrap_or_else(|error| {
-        tracing::debug!("the backup servers are taken as host names, not as node names: {error:#}");
-        BTreeMap::new()
-    });
+    let ClusterState { nodes, revoked, .. } = read_cluster(&state)?;
+    let revocations =
+        Revocations::new(revoked.into_iter().map(|(serial, end_ms)| (Serial::from(serial), end_ms.div_ceil(1_000))));
     let backups: Vec<String> = hosts.iter().flat_map(|host| addresses_of(host, own, &nodes)).collect();
     if backups.is_empty() {
         return Ok(None);
     }
-    match Volume::connect_through_backups(options, (own, Identity::path(&state)), backups) {
+    match Volume::connect_through_backups(options, (own, Identity::path(&state)), backups, revocations) {
         Err(ConnectError::Removed) => Err(anyhow!("this node was removed from the cluster")),
         connected => Ok(Some(connected?)),
     }
@@ -50,11 +51,11 @@ pub fn names_this_machine(typed: &TypedHost) -> bool {
     typed.port.is_none() && is_this_machine(&typed.host)
 }
 
-/// The nodes of the cluster, as `brickd` last knew them.
-fn read_nodes(state: &Path) -> anyhow::Result<BTreeMap<NodeId, NodeState>> {
+/// The cluster as `brickd` last knew it.
+fn read_cluster(state: &Path) -> anyhow::Result<ClusterState> {
     let path = state.join("cluster.json");
     let json = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    Ok(read_state(&json)?.nodes)
+    Ok(read_state(&json)?)
 }
 
 /// Where to try a host; nowhere if it is this node. A node's name need not resolve, and its port need not be the default one.

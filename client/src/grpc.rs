@@ -40,12 +40,14 @@ pub struct Grpc {
     channel: Option<Channel>,
     /// Where a session with `Target::Beside` looks for any node, as long as it knows none.
     backups: Vec<String>,
+    /// The certificates of removed nodes, which a backup server must not have.
+    revocations: Revocations,
 }
 
 impl Grpc {
     /// A connection to the first of these addresses at which a node accepts this machine's node certificate.
-    pub fn to_any_of(backups: Vec<String>) -> Grpc {
-        Grpc { channel: None, backups }
+    pub fn to_any_of(backups: Vec<String>, revocations: Revocations) -> Grpc {
+        Grpc { channel: None, backups, revocations }
     }
 }
 
@@ -67,7 +69,8 @@ impl Connection for Grpc {
                 (Some(Ok(opened)), _) => opened,
                 (_, Target::Sockets(sockets)) => open_at_any(handshake, sockets).await?,
                 (_, Target::Beside) if handshake.node().is_none() && !self.backups.is_empty() => {
-                    let credentials = node_credentials(handshake).map_err(ConnectError::Refused)?;
+                    let credentials =
+                        node_credentials(handshake, self.revocations.clone()).map_err(ConnectError::Refused)?;
                     open_at_first(handshake, self.backups.clone(), &credentials).await?
                 }
                 (_, Target::Beside) => open_beside(handshake).await?,
@@ -156,16 +159,16 @@ async fn open_beside(handshake: &Handshake) -> Result<Opened, ConnectError> {
 fn tls_beside(handshake: &Handshake, node: NodeId) -> Result<ClientTls, String> {
     let credentials = match handshake.0.view.credentials() {
         Some(credentials) => credentials,
-        None => node_credentials(handshake)?,
+        None => node_credentials(handshake, Revocations::default())?,
     };
     ClientTls::member(&credentials, Some(node)).map_err(|error| error.to_string())
 }
 
-fn node_credentials(handshake: &Handshake) -> Result<Arc<Credentials>, String> {
+fn node_credentials(handshake: &Handshake, revocations: Revocations) -> Result<Arc<Credentials>, String> {
     let path = handshake.0.view.identity_path().ok_or("this machine has no certificate for it")?;
     let identity = Identity::load_file(&path).map_err(|error| format!("{error:#}"))?;
     let identity = identity.ok_or_else(|| format!("{} does not exist", path.display()))?;
-    let credentials = Credentials::new(identity, Revocations::default());
+    let credentials = Credentials::new(identity, revocations);
     // The other nodes may have dropped the old CA while this machine's node was down.
     let next = Identity::load_file(&brickfs_transport::security::trust::next_identity_path(&path));
     credentials.change_trust(|trust| trust.next = next.ok().flatten().map(Arc::new));

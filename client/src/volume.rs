@@ -19,6 +19,7 @@ use brickfs_common::leases::{FileVersion, Lease, LeaseEvent};
 use brickfs_common::replicate::position::Position;
 use brickfs_common::writeback::{Offer, Queued, Status};
 use brickfs_transport::round_trips::{Leg, RoundTrip};
+use brickfs_transport::security::revocation::Revocations;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, mpsc};
@@ -53,15 +54,16 @@ impl Volume {
     }
 
     /// Connects on a node whose `brickd` does not answer at the socket in `options`. `own_node` is that node's ID and
-    /// the file with its certificate. One of the `backups` (`HOST:PORT`) has to answer. The socket is used once
+    /// the file with its certificate. One of the `backups` (`HOST:PORT`) has to answer with a certificate that is not revoked. The socket is used once
     /// `brickd` is back.
     #[doc(hidden)]
     pub fn connect_through_backups(
         options: ConnectOptions,
         own_node: (NodeId, PathBuf),
         backups: Vec<String>,
+        revocations: Revocations,
     ) -> Result<Volume, ConnectError> {
-        Router::connect_through_backups(options, own_node, backups).map(Volume::over)
+        Router::connect_through_backups(options, own_node, backups, revocations).map(Volume::over)
     }
 
     /// Whether no volume was named, and the node has chosen this one because the cluster's others are not started.

@@ -10,6 +10,7 @@ use crate::options::{ConnectOptions, Target};
 use crate::session::{Client, Session};
 use crate::types::ConnectError;
 use brickfs_common::ids::{ClientId, NodeId};
+use brickfs_transport::security::revocation::Revocations;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -19,11 +20,12 @@ impl Router {
         options: ConnectOptions,
         (own_node, identity_path): (NodeId, PathBuf),
         backups: Vec<String>,
+        revocations: Revocations,
     ) -> Result<Arc<Router>, ConnectError> {
         let scout = Client { id: ClientId(rand::random()), view: Arc::default(), numbers: Arc::default() };
         scout.view.set_identity_path(identity_path);
         let session = Session::new(ConnectOptions { target: Target::Beside, ..options.clone() }, &scout, 0);
-        let answered = Link::connect_over(session, Grpc::to_any_of(backups))?;
+        let answered = Link::connect_over(session, Grpc::to_any_of(backups, revocations))?;
         answered.shared.shut_down();
 
         let view = Arc::new(scout.view.for_same_volume());

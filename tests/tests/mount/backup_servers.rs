@@ -70,6 +70,27 @@ fn a_mount_uses_its_backup_server_while_the_local_brickd_is_stopped_killed_or_hu
 }
 
 #[test]
+fn a_node_that_was_removed_is_no_backup_server() {
+    case(MOUNT, |case| {
+        let dir = case.in_memory()?;
+        let mut nodes = Nodes::cluster(&dir, 3)?;
+        nodes.make_volume(1, VOLUME)?;
+        nodes.stop(3)?;
+        eventually_ok("the node is removed", WITHIN, || nodes.brickctl(1, &["peer", "remove", "node-3"])?.ok())?;
+        // Nobody is left to tell it.
+        [2, 1].into_iter().try_for_each(|node| nodes.stop(node))?;
+        nodes.start(3)?;
+        let (_local, options) = (make_local(&nodes)?, format!("timeout=1,backupvolfile-server={}", nodes.address(3)));
+        fs::create_dir(dir.join("point"))?;
+        let mut command = Command::new(program("brickfs")?);
+        let message =
+            run(command.arg(format!("localhost:/{VOLUME}")).arg(dir.join("point")).args(["-o", &options]))?.stderr;
+        ensure!(message.to_lowercase().contains("revoked"), "{message}");
+        Ok(())
+    });
+}
+
+#[test]
 fn such_a_mount_survives_a_restart_and_uses_the_socket_once_brickd_is_back() {
     case(&[Need::Root, Need::Fuse, Need::Program("ss")], |case| {
         let mut copies = Copies::start(case, 1, 3)?;
