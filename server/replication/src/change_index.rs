@@ -66,6 +66,8 @@ pub struct ChangeIndex {
     sweep: Option<Sweep>,
     /// Ranges that are at most this many blocks apart are merged when memory is short.
     gap: u64,
+    /// What `fed_to` was when ranges were last merged.
+    merged_at: Position,
     /// The rows that changed since `take_unstored`. `None` if nobody stores the index.
     unstored: Option<BTreeMap<Noted, Position>>,
 }
@@ -199,6 +201,7 @@ impl ChangeIndex {
                     Some(((merged, gap), later)) if gap <= self.gap => {
                         deleted.extend([noted.clone(), later.0.clone()]);
                         *later = (merged, later.1.max(position));
+                        self.merged_at = self.fed_to;
                     }
                     apart => {
                         sweep.mergeable += usize::from(apart.is_some());
@@ -249,7 +252,7 @@ impl ChangeIndex {
 
     /// Counts the changes after `mark`.
     pub fn missed_since(&self, mark: Position) -> Left {
-        missed::count(self.rows.iter().rev().filter(|(_, position)| **position > mark))
+        missed::count(self.rows.iter().rev().filter(|(_, position)| **position > mark), self.merged_at)
     }
 
     fn step(&self, cursor: &mut Cursor) -> Vec<(&Noted, &Position)> {

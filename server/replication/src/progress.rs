@@ -134,7 +134,8 @@ impl Member {
         let Some(stream) = primary.streams.get(&brick) else {
             let index = &self.journal().index;
             let since = primary.flushed.get(&brick).copied().unwrap_or_default().max(index.floor());
-            let left = Some(index.missed_since(since));
+            let is_new = self.map().fresh.contains(&brick) || self.map().members.iter().all(|it| it.brick != brick);
+            let left = (!is_new).then(|| index.missed_since(since));
             return Some(Progress { stage: None, left, steps_done: 0, for_ms: 0 });
         };
         let is_known = stream.stage >= Stage::Healing;

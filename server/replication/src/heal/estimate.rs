@@ -35,9 +35,12 @@ pub fn compute_remaining(left: &Left, size_of: impl Fn(&Gfid) -> FileSize) -> Re
     Remaining { bytes, steps: left.names + left.objects + left.ranges + bytes / PIECE_BYTES }
 }
 
-/// The part of `Left::bytes` that lies beyond the ends of the files.
+/// The part of `Left::bytes` that lies beyond the ends of the files, or in holes.
 fn beyond_ends(left: &Left, size_of: impl Fn(&Gfid) -> FileSize) -> u64 {
-    let excess = |file: &Written| file.end.saturating_sub(size_of(&file.gfid).size).min(file.bytes);
+    let excess = |file: &Written| {
+        let FileSize { size, allocated } = size_of(&file.gfid);
+        file.end.saturating_sub(size).min(file.bytes).max(file.bytes.saturating_sub(allocated))
+    };
     let sample: Vec<u64> = left.written.iter().map(excess).collect();
     // Rounding explains at most one block. A file that has shrunk by more says nothing about the others.
     let rounding = sample.iter().map(|bytes| BLOCK_BYTES.min(*bytes)).sum::<u64>() / sample.len().max(1) as u64;

@@ -34,7 +34,7 @@ impl File {
         }
     }
 
-    fn count_in(self, left: &mut Left) {
+    fn count_in(self, left: &mut Left, merged_at: Position) {
         let bytes = self.blocks.saturating_mul(BLOCK_BYTES);
         if let Some((_, highest)) = self.span {
             let written = Written { gfid: self.gfid, bytes, end: highest.saturating_mul(BLOCK_BYTES) };
@@ -42,15 +42,17 @@ impl File {
             left.written.extend((left.written.len() < FILES_SAMPLED).then_some(written));
         }
         // Whatever was written after a truncation has rows of its own, unless they were merged into the truncation's.
-        if let Some((cut, _)) = self.cuts.first().filter(|(cut, _)| self.span.is_none_or(|(_, end)| end <= *cut)) {
+        let may_hold_data =
+            |(cut, at): &&(u64, Position)| *at <= merged_at || self.span.is_none_or(|(_, end)| end <= *cut);
+        if let Some((cut, _)) = self.cuts.first().filter(may_hold_data) {
             left.tails_count += 1;
             left.tails.extend((left.tails.len() < TAILS_MAX).then_some((self.gfid, cut * BLOCK_BYTES)));
         }
     }
 }
 
-/// Counts rows of the index, which must come in descending order.
-pub(crate) fn count<'a>(rows: impl Iterator<Item = (&'a Noted, &'a Position)>) -> Left {
+/// Counts rows of the index, which must come in descending order. Those up to `merged_at` may have absorbed others.
+pub(crate) fn count<'a>(rows: impl Iterator<Item = (&'a Noted, &'a Position)>, merged_at: Position) -> Left {
     let (mut left, mut file) = (Left::default(), None::<File>);
     for (noted, position) in rows {
         match *noted {
@@ -59,21 +61,21 @@ pub(crate) fn count<'a>(rows: impl Iterator<Item = (&'a Noted, &'a Position)>) -
             Noted::Range { gfid, end, count } => {
                 left.ranges += 1;
                 if let Some(done) = file.take_if(|file| file.gfid != gfid) {
-                    done.count_in(&mut left);
+                    done.count_in(&mut left, merged_at);
                 }
                 let new = || File { gfid, cuts: Vec::new(), blocks: 0, span: None };
                 file.get_or_insert_with(new).add(end - count, end, *position);
             }
         }
     }
-    file.into_iter().for_each(|file| file.count_in(&mut left));
+    file.into_iter().for_each(|file| file.count_in(&mut left, merged_at));
     left
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::estimate::{FileSize, compute_remaining};
-    use crate::change_index::ChangeIndex;
+    use crate::change_index::{ChangeIndex, Limits};
     use crate::key::{Key, TO_END};
     use brickfs_common::ids::Gfid;
     use brickfs_common::replicate::position::Position;
@@ -103,6 +105,26 @@ mod tests {
     fn data_that_was_written_twice_counts_once() {
         assert_eq!(backlog(1, &[(0, 2 * MIB), (MIB, 3 * MIB), (MIB, MIB + 1), (5 * MIB, 6 * MIB)], 9 * MIB), 4 * MIB);
         assert_eq!(backlog(1, &[(0, 9 * MIB), (0, TO_END), (0, MIB)], MIB), MIB);
+    }
+
+    #[test]
+    fn a_punched_hole_counts_nothing() {
+        let (mut index, gfid) = (ChangeIndex::default(), Gfid([1; 16]));
+        index.note(Position { seq: 1, ..Position::default() }, &[Key::Data { gfid, start: 0, end: 500 * MIB }]);
+        let size = FileSize { size: 500 * MIB, allocated: MIB };
+        assert_eq!(compute_remaining(&index.missed_since(Position::default()), |_| size).bytes, MIB);
+    }
+
+    #[test]
+    fn writes_that_were_merged_into_a_truncation_count() {
+        let (mut index, gfid) = (ChangeIndex::default().with_limits(Limits::SMALL), Gfid([1; 16]));
+        let writes = (0..200).map(|n| (n * MIB, (n + 1) * MIB));
+        for ((start, end), seq) in [(0, TO_END)].into_iter().chain(writes).zip(1..) {
+            index.note(Position { seq, ..Position::default() }, &[Key::Data { gfid, start, end }]);
+        }
+        let size = FileSize { size: 200 * MIB, allocated: 200 * MIB };
+        let bytes = compute_remaining(&index.missed_since(Position::default()), |_| size).bytes;
+        assert!((200..=270).contains(&(bytes / MIB)), "{bytes}");
     }
 
     #[test]
