@@ -20,7 +20,7 @@ pub fn describe(summary: &Summary) -> String {
     let Space { total_bytes, free_bytes, complete } = summary.capacity;
     if total_bytes > 0 {
         let (free, total, percent) = (size(free_bytes), size(total_bytes), summary.capacity.used_percent());
-        let rest = if complete { "" } else { ", without those that are down" };
+        let rest = if complete { "" } else { ", without those that do not report" };
         let _ = writeln!(text, "Disks: {free} free of {total} ({percent}% used){rest}");
     }
     for part in [problems(summary), volumes(&summary.volumes), jobs(summary)] {

@@ -131,7 +131,13 @@ impl<'a> Places<'a> {
             Cause::NoPrimary => {
                 place.and_then(|it| it.volume.bricks.get(&it.member.brick)).is_some_and(|it| it.is_mending)
             }
-            Cause::CorruptReplica | Cause::CorruptImage | Cause::ImagesMissing | Cause::NamesUnchecked => true,
+            Cause::CorruptReplica | Cause::ImagesMissing => true,
+            Cause::CorruptImage => {
+                let volume =
+                    self.0.values().map(|it| it.volume).find(|it| Some(&it.state.map.name) == problem.volume.as_ref());
+                let mut damage = volume.into_iter().flat_map(|it| it.bricks.values()).flat_map(|it| &it.image_damage);
+                damage.all(|damage| !damage.missing && damage.error.is_none())
+            }
             Cause::OutOfSync | Cause::Held => place.is_some_and(Place::is_recovering),
             Cause::NotServed | Cause::DiskFailed | Cause::DiskHangs => {
                 problem.impact == Impact::Degraded
@@ -171,6 +177,8 @@ impl<'a> Place<'a> {
             || set.in_sync.contains(&member.brick) && !set.held.contains_key(&member.brick);
         // A brick that was dropped for one of these reasons is tried again, but will probably be dropped again.
         let reason = set.left.get(&member.brick).map(|left| left.reason);
-        is_healed || !matches!(reason, Some(LeftReason::Failed | LeftReason::Slow | LeftReason::Full))
+        let is_suspect = matches!(reason, Some(LeftReason::Failed | LeftReason::Slow | LeftReason::Full));
+        // No reason is recorded for a brick that replaces another.
+        is_healed || !is_suspect && self.replaced_by_it().is_none()
     }
 }

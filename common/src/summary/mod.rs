@@ -14,7 +14,7 @@ pub use space::Space;
 use crate::activity::Traffic;
 use crate::cluster::state::VolumeState;
 use crate::health::groups::list_names;
-use crate::health::{Health, Impact, Observed, PROBLEMS_SHOWN, Verdict};
+use crate::health::{Cause, Health, Impact, Observed, PROBLEMS_SHOWN, Verdict};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -139,7 +139,7 @@ impl Summary {
         };
         let volumes: Vec<SummaryVolume> = volumes.iter().map(describe).collect();
         let (state, needs_person) = (severity(&verdict.cluster()), problems.iter().any(|it| it.needs_person));
-        let headline = headline(&problems, needs_person, &volumes);
+        let headline = headline(&verdict.cluster(), needs_person, &volumes);
         let (problems_count, jobs_count) = (problems.len(), jobs.len());
         problems.truncate(PROBLEMS_SHOWN);
         jobs.truncate(JOBS_MAX);
@@ -166,13 +166,14 @@ fn severity(health: &Health<'_>) -> Severity {
 }
 
 /// What programs notice, and who has to act.
-fn headline(problems: &[Incident], needs_person: bool, volumes: &[SummaryVolume]) -> String {
+fn headline(health: &Health<'_>, needs_person: bool, volumes: &[SummaryVolume]) -> String {
+    let is_unchecked = health.problems().iter().any(|problem| problem.cause == Cause::NoAnswer);
     let named = |state: Severity| {
         let names: Vec<&str> = volumes.iter().filter(|it| it.state == state).map(|it| it.name.as_str()).collect();
         (names.len(), format!("{} {}", if names.len() == 1 { "volume" } else { "volumes" }, list_names(&names)))
     };
     let (_, unavailable) = named(Severity::Unavailable);
-    let effect = match problems.iter().map(|problem| problem.impact).max() {
+    let effect = match health.problems().first().map(|worst| worst.impact) {
         None => {
             return match named(Severity::Stopped) {
                 (0, _) => "There is nothing to do.".to_owned(),
@@ -182,7 +183,7 @@ fn headline(problems: &[Incident], needs_person: bool, volumes: &[SummaryVolume]
         }
         Some(Impact::Unknown) if !needs_person => return "Try again in a few seconds.".to_owned(),
         Some(Impact::Unknown) => "Some bricks cannot be checked.".to_owned(),
-        Some(Impact::Degraded) if named(Severity::Unknown).0 > 0 => "Some bricks cannot be checked.".to_owned(),
+        Some(Impact::Degraded) if is_unchecked => "Some bricks cannot be checked.".to_owned(),
         Some(Impact::Degraded) => "Programs can read and write.".to_owned(),
         Some(Impact::ReadOnly) => format!("Writes fail on {unavailable}."),
         Some(Impact::Damaged) => format!("Some data cannot be read or written on {unavailable}."),

@@ -17,14 +17,14 @@ pub struct Space {
     pub total_bytes: u64,
     /// What is free above the reserve.
     pub free_bytes: u64,
-    /// Whether the figures cover everything. They leave out what does not answer.
+    /// Whether the figures cover everything. They leave out what does not answer, or runs an older release.
     pub complete: bool,
 }
 
 fn measured<'a>(volume: &'a ObservedVolume, member: &MemberMap) -> Option<(Disk, &'a BrickStatus)> {
     let status = volume.bricks.get(&member.brick).filter(|status| status.online && status.total_bytes > 0)?;
-    // An older release does not name the file system, and its size is the best guess.
-    Some(((member.node, status.device.unwrap_or(status.total_bytes)), status))
+    // An older release does not name the file system, which could then be counted twice.
+    Some(((member.node, status.device?), status))
 }
 
 fn above_reserve(status: &BrickStatus) -> u64 {

@@ -199,3 +199,41 @@ fn failing_writes_are_an_outage_and_silence_is_never_healthy() {
     let message = "n2 does not answer: timeout; volumes a and b are in an unknown state";
     assert_eq!(verdict(&observed), (Severity::Unknown, true, message.into()));
 }
+
+#[test]
+fn a_known_problem_does_not_hide_that_a_node_is_silent() {
+    let mut observed = Site::new().observe(&[]);
+    status(&mut observed, 0, 1).faults.push(Fault::new(Cause::UnsafeFileSystem, "nobarrier"));
+    assert_eq!(summarise(&observed).headline, "This needs a person. Programs can read and write.");
+    observed.volumes[0].bricks.remove(&brick(10, 2));
+    observed.volumes[0].silent.insert(NodeId([2; 16]), Fault::new(Cause::NoAnswer, "timeout"));
+    assert_eq!(summarise(&observed).headline, "This needs a person. Some bricks cannot be checked.");
+}
+
+#[test]
+fn repairs_that_may_never_end_need_a_person() {
+    let mut observed = Site::new().observe(&[]);
+    let damage = r#"{"brick":"b","snapshot":"s","path":null,"start":0,"end":1,"unreadable":false,"missing":false}"#;
+    let mut damage: serde_json::Value = serde_json::from_str(damage).unwrap();
+    damage["gfid"] = serde_json::to_value(crate::ids::Gfid::ROOT).unwrap();
+    status(&mut observed, 0, 1).image_damage.push(serde_json::from_value(damage).unwrap());
+    assert!(!verdict(&observed).1);
+    status(&mut observed, 0, 1).image_damage[0].missing = true;
+    assert!(verdict(&observed).1);
+
+    let mut observed = Site::new().observe(&[]);
+    status(&mut observed, 0, 1).faults.push(Fault::new(Cause::NamesUnchecked, "its record cannot be read"));
+    assert!(verdict(&observed).1);
+
+    let mut site = Site::new();
+    let old = BrickAt { volume: VolumeId([10; 16]), brick: brick(10, 3), now_ms: 1 };
+    site.run(Command::ReplaceBrick(ReplaceBrick { old, new: new_brick(10, 4, "/new".into()) }));
+    assert!(verdict(&site.observe(&[])).1);
+}
+
+#[test]
+fn the_disks_of_an_older_release_are_not_guessed() {
+    let mut observed = Site::new().observe(&[]);
+    (0..2).for_each(|volume| status(&mut observed, volume, 3).device = None);
+    assert_eq!(summarise(&observed).capacity, Space { total_bytes: 2_000, free_bytes: 300, complete: false });
+}

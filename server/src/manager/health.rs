@@ -63,8 +63,8 @@ fn observe(manager: &Manager, purpose: Purpose<'_>) -> anyhow::Result<(Arc<Clust
             true => reports::look_at_all(&node).await,
             false => node.peers.last_looks().into_iter().chain([node.look()]).map(|look| (look.node, look)).collect(),
         };
-        // Bad news does not wait for a leader.
-        let is_bad = is_cluster && node.peers.others().iter().any(|other| !looks.contains_key(other));
+        // Bad news does not wait for a leader that does not answer.
+        let is_bad = is_cluster && node.member.status().led_by().is_none_or(|leader| !looks.contains_key(&leader));
         (looks, !is_bad && node.read_index().await)
     })?;
     let state = manager.state()?;

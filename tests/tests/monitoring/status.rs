@@ -79,9 +79,23 @@ fn the_first_line_tells_an_outage_from_a_stopped_node_and_from_a_heal() {
 }
 
 #[test]
+fn a_stopped_node_leaves_the_volumes_of_other_nodes_healthy() {
+    case(MOUNT, |case| {
+        let mut watched = Watched::start(case)?;
+        watched.volume.nodes.stop(3)?;
+        eventually_ok("the volume is healthy", WITHIN, || {
+            let status =
+                wait_for(&watched.volume.nodes, "DEGRADED: This needs a person. Programs can read and write.")?;
+            ensure!(status["volumes"][0]["state"] == "healthy", "{status:#}");
+            Ok(())
+        })
+    });
+}
+
+#[test]
 fn the_new_brick_of_a_replacement_has_a_backlog() {
     case(MOUNT, |case| {
-        let watched = Watched::start(case)?;
+        let mut watched = Watched::start(case)?;
         let (volume, nodes) = (&watched.volume, &watched.volume.nodes);
         let mount = volume.mount(1, "mount")?;
         (0..1_000).try_for_each(|n| fs::write(mount.path().join(format!("file-{n}")), [n as u8; 4_096]))?;
@@ -96,6 +110,13 @@ fn the_new_brick_of_a_replacement_has_a_backlog() {
             let heal = jobs.as_array().into_iter().flatten().find(|job| job["kind"] == "heal" && job["brick"] == new);
             let bytes = heal.and_then(|job| job["bytes_left"].as_u64());
             ensure!(bytes.is_some_and(|bytes| (2_000..=6_000).contains(&(bytes >> 10))), "{jobs:#}");
+            Ok(())
+        })?;
+        // The change index says nothing about what a new brick lacks.
+        watched.volume.nodes.kill(3)?;
+        eventually_ok("no backlog is made up", WITHIN, || {
+            let metrics = watched.get(1, "/metrics")?;
+            ensure!(!metrics.contains("brickfs_heal_backlog_bytes{"), "{metrics}");
             Ok(())
         })
     });

@@ -36,7 +36,7 @@ pub(super) fn render(summary: &Summary) -> Markup {
         h1 { "BrickFS " (badge(summary.state)) }
         p.headline { (summary.headline) }
         @if summary.capacity.total_bytes > 0 {
-            p #capacity { "Disks: " (space(&summary.capacity, "those that are down")) }
+            p #capacity { "Disks: " (space(&summary.capacity, "those that do not report")) }
         }
         @if !summary.problems.is_empty() {
             h2 { "Problems" }

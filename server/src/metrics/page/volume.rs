@@ -40,7 +40,7 @@ pub(super) fn render(
         section {
             h2 { "Volume " (volume.map.name) " " (headline::badge(row.state)) }
             @if let Some(comment) = volume.map.options.get("comment") { p.comment { (comment) } }
-            @if volume.started { p { "Space: " (headline::space(&row.capacity, "the sets that are down")) } }
+            @if volume.started { p { "Space: " (headline::space(&row.capacity, "the sets that do not report")) } }
             p.faint {
                 (volume.type_name())
                 @if volume.started {
