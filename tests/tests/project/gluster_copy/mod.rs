@@ -79,7 +79,6 @@ fn a_comparison_of_changes_reads_only_what_was_not_found_equal_before() {
 
 /// `MIGRATION_FILES=20000` gives the long form.
 #[test]
-#[expect(clippy::disallowed_methods, reason = "a test has no flags")]
 fn a_sharded_volume_that_changes_during_the_copy_is_equal_after_the_switch() {
     long_case(NEEDS, None, Duration::from_secs(1200), |case| {
         let files = std::env::var("MIGRATION_FILES").map_or(Ok(200), |text| text.parse::<u32>());
