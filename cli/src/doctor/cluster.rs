@@ -51,7 +51,6 @@ async fn ask_and_check(
             }
         }
     }
-    health::check(findings, &report, &volumes);
     check_nodes(findings, &report);
     check_versions(findings, &report);
     let hosts = match ask(AdminCall::InspectHosts {}).await {
@@ -62,6 +61,7 @@ async fn ask_and_check(
         }
     };
     hosts.iter().for_each(|host| check_host(findings, host));
+    health::check(findings, &report, &volumes);
     let own_facts = hosts.iter().find(|host| host.node == node.name).and_then(|host| host.facts.as_ref());
     let state_dir = own_facts.map(|facts| Path::new(&facts.state.path)).or(state_dir);
     check_network(findings, door, node, &report, state_dir).await;

@@ -123,6 +123,12 @@ impl Findings {
         About { findings: self, check, subject: subject.into() }
     }
 
+    /// Removes the problems of `check` about `subject`, and returns their messages.
+    pub fn take_problems(&mut self, check: Check, subject: &str) -> Vec<String> {
+        let is_meant = |it: &mut Finding| (it.check, it.level) == (check, Level::Problem) && it.subject == subject;
+        self.0.extract_if(.., is_meant).map(|finding| finding.message).collect()
+    }
+
     /// Sorts and counts the findings.
     pub fn into_report(self) -> Report {
         let is_superseded = |ok: &Finding| {

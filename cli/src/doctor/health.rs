@@ -8,7 +8,7 @@ use brickfs_common::health::groups::{Group, by_cause, list_names};
 use brickfs_common::health::{Cause, Problem};
 use std::collections::BTreeMap;
 
-/// `volumes` are the started ones.
+/// `volumes` are the started ones. Call it after the checks of the machines, whose problems it merges with its own.
 pub fn check(findings: &mut Findings, report: &ClusterReport, volumes: &[VolumeStatus]) {
     let of_volumes = volumes.iter().flat_map(|status| &status.problems).filter(|problem| problem.volume.is_some());
     let problems: Vec<&Problem> = report.problems.iter().filter(|it| it.volume.is_none()).chain(of_volumes).collect();
@@ -17,7 +17,10 @@ pub fn check(findings: &mut Findings, report: &ClusterReport, volumes: &[VolumeS
         let group = groups.extract_if(.., |group| group.first().silent_node() == Some(&node.name)).next();
         add_unreachable(findings, report, node, &group.as_ref().map(consequences).unwrap_or_default());
     }
-    groups.iter().for_each(|group| add_group(findings, group));
+    // The checks of the machines report that.
+    groups.retain(|group| group.first().cause != Cause::StateDiskFull);
+    let details: Vec<String> = groups.iter().map(|group| take_details(findings, group)).collect();
+    groups.iter().zip(details).for_each(|(group, details)| add_group(findings, group, &details));
     if !report.healthy && !report.may_be_old && report.problems.is_empty() {
         // An older brickd does not list them.
         let mut about = findings.about(Check::Cluster, "Raft");
@@ -51,13 +54,21 @@ fn add_unreachable(findings: &mut Findings, report: &ClusterReport, node: &NodeR
     }
 }
 
-fn add_group(findings: &mut Findings, group: &Group<'_>) {
+/// Removes what the checks of the machines have found on the bricks of a bad disk, and returns that for the first brick.
+fn take_details(findings: &mut Findings, group: &Group<'_>) -> String {
+    let bricks = group.bricks().into_iter().filter(|_| group.first().cause.is_of_disk());
+    let found: Vec<Vec<String>> = bricks.map(|brick| findings.take_problems(Check::Bricks, brick)).collect();
+    let news = found.into_iter().take(1).flatten().filter(|it| !group.first().message.contains(it));
+    news.map(|message| format!(" ({message})")).collect()
+}
+
+fn add_group(findings: &mut Findings, group: &Group<'_>, details: &str) {
     let (first, bricks) = (group.first(), group.bricks());
     let (check, subject, message) = match (first.silent_node(), &bricks[..], &first.volume) {
         (Some(node), ..) => (Check::Service, node.to_owned(), group.describe()),
         (None, [brick], _) => (Check::Bricks, (*brick).to_owned(), first.message.clone()),
         (None, [brick, others @ ..], _) => {
-            (Check::Bricks, (*brick).to_owned(), format!("{}; the same on {}", first.message, others.join(", ")))
+            (Check::Bricks, (*brick).to_owned(), format!("{}; the same on {}", first.message, list_names(others)))
         }
         (None, [], Some(volume)) => (Check::Cluster, format!("volume {volume}"), group.describe()),
         (None, [], None) if matches!(first.cause, Cause::SpareUsed | Cause::SpareUnusable) => {
@@ -65,7 +76,7 @@ fn add_group(findings: &mut Findings, group: &Group<'_>) {
         }
         (None, [], None) => (Check::Cluster, "Raft".to_owned(), group.describe()),
     };
-    let (mut about, message) = (findings.about(check, subject), message + &consequences(group));
+    let (mut about, message) = (findings.about(check, subject), message + details + &consequences(group));
     match first.cause {
         Cause::Unconfirmed => about.warning(message, &first.fix),
         _ => about.problem(message, &first.fix),

@@ -3,11 +3,10 @@
 use super::findings::{About, Check, Findings};
 use crate::output::size;
 use brickfs_client::host_facts::{NO_BIGTIME, NO_JOURNAL, NO_SUBVOLUME, is_older};
-use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts};
+use brickfs_common::cluster::host_facts::{BrickFacts, DirectoryFacts, HostFacts, STATE_FULL_BYTES};
 use brickfs_common::health::misplaced::Misplaced;
 
 /// Below this, `brickd` is about to use up its reserve.
-const STATE_FULL_BYTES: u64 = 16 << 20;
 const STATE_LOW_BYTES: u64 = 256 << 20;
 const SLOW_SYNC_MS: u64 = 1_000;
 /// The default of the volume option `min-free-disk`.

@@ -3,6 +3,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// With less free space than this, the file system of a state directory counts as full.
+pub const STATE_FULL_BYTES: u64 = 16 << 20;
+
 /// The answer of one node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

@@ -3,7 +3,9 @@
 //! It needs only the problems themselves, so `doctor` can also use it on the reports of older releases.
 
 use super::{Cause, Impact, Problem};
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use crate::ids::SetId;
+use crate::jobs::REFUSED_BY_REPLICA;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::path::Path;
 
 /// Most names in one sentence.
@@ -14,12 +16,16 @@ const NAMES_MAX: usize = 6;
 enum Origin<'a> {
     /// The node does not answer.
     Node(&'a str),
+    /// Some nodes cannot reach each other.
+    Partition,
     /// The bricks of the node are out of sync, as they all are when it returns.
     CatchingUp(&'a str),
-    /// Bricks in one directory of a node have the same fault, so they probably share a disk.
+    /// Bricks below one directory of a node have the same fault, so they probably share a disk.
     Disk { node: &'a str, directory: Option<&'a Path>, cause: Cause, message: String, fix: &'a str },
     /// Mounts cannot reach the node.
     PathTo(&'a str),
+    /// A set of the volume has data that no replica has intact.
+    CorruptData(Option<&'a str>, Option<SetId>),
     /// The problem at this index stands alone.
     Own(usize),
 }
@@ -37,49 +43,96 @@ impl Problem {
     }
 }
 
+/// The directory above the one that is named after the volume, as in `DISK/VOLUME/brick`. Without such a name, the parent.
+fn disk_directory<'a>(brick: &'a str, volume: Option<&str>) -> Option<&'a Path> {
+    let brick = Path::new(brick);
+    brick.ancestors().find(|path| path.file_name().and_then(|it| it.to_str()) == volume).unwrap_or(brick).parent()
+}
+
 fn origin_of(index: usize, problem: &Problem) -> Origin<'_> {
     if let Some(node) = problem.silent_node() {
-        return Origin::Node(node);
+        let is_partly = problem.brick.is_none() && problem.message.contains(" from ");
+        return if is_partly { Origin::Partition } else { Origin::Node(node) };
     }
-    if let Some((_, node)) = problem.message.rsplit_once(' ').filter(|_| problem.cause == Cause::BrokenPath) {
-        return Origin::PathTo(node);
-    }
-    let Some((node, path)) = problem.brick.as_deref().and_then(|brick| brick.split_once(':')) else {
-        return Origin::Own(index);
-    };
-    match problem.cause {
-        Cause::OutOfSync => Origin::CatchingUp(node),
-        cause @ (Cause::NotServed | Cause::DiskFailed | Cause::DiskHangs | Cause::Full | Cause::UnsafeFileSystem) => {
-            let (directory, message) = (Path::new(path).parent(), problem.message.replace(path, ""));
+    let volume = problem.volume.as_deref();
+    match (problem.cause, problem.brick.as_deref().and_then(|brick| brick.split_once(':'))) {
+        (Cause::BrokenPath, _) => problem.message.rsplit(' ').next().map_or(Origin::Own(index), Origin::PathTo),
+        (Cause::CorruptData, _) => Origin::CorruptData(volume, problem.set),
+        (Cause::OutOfSync, Some((node, _))) => Origin::CatchingUp(node),
+        (cause, Some((node, path))) if cause.is_of_disk() => {
+            let (directory, message) = (disk_directory(path, volume), problem.message.replace(path, ""));
             Origin::Disk { node, directory, cause, message, fix: &problem.fix }
         }
         _ => Origin::Own(index),
     }
 }
 
+impl Cause {
+    /// Whether all bricks on a disk have this problem if one has.
+    pub fn is_of_disk(self) -> bool {
+        matches!(self, Cause::NotServed | Cause::DiskFailed | Cause::DiskHangs | Cause::Full | Cause::UnsafeFileSystem)
+    }
+}
+
+/// The origins that other problems can follow from.
+#[derive(Default)]
+struct Roots<'a> {
+    /// By the name of a node or a brick.
+    named: HashMap<&'a str, Origin<'a>>,
+    /// The full bricks that are out of sync, by their set.
+    full: HashMap<(Option<&'a str>, Option<SetId>), Origin<'a>>,
+    all: HashSet<Origin<'a>>,
+}
+
+impl<'a> Roots<'a> {
+    fn add(&mut self, problem: &'a Problem, origin: &Origin<'a>) {
+        self.all.insert(origin.clone());
+        let is_full = problem.cause == Cause::Full;
+        if is_full && problem.impact == Impact::Degraded {
+            self.full.insert((problem.volume.as_deref(), problem.set), origin.clone());
+        }
+        let name = match origin {
+            Origin::Node(_) | Origin::Partition => problem.brick.as_deref().or(problem.silent_node()),
+            Origin::Disk { .. } | Origin::CatchingUp(_) => problem.brick.as_deref(),
+            _ => None,
+        };
+        // A full disk is the reason why its brick does not catch up.
+        if let Some(name) = name.filter(|name| is_full || !self.named.contains_key(name)) {
+            self.named.insert(name, origin.clone());
+        }
+    }
+
+    fn behind(&self, problem: &'a Problem) -> Option<&Origin<'a>> {
+        let (volume, brick) = (problem.volume.as_deref(), problem.brick.as_deref());
+        let node_of = |text: &str| self.named.get(text.split(' ').find_map(|word| word.split_once(":/"))?.0);
+        match problem.cause {
+            Cause::OutOfSync | Cause::ImagesMissing => {
+                let own = self
+                    .named
+                    .get(brick?)
+                    .filter(|it| !matches!(it, Origin::Disk { cause: Cause::UnsafeFileSystem, .. }));
+                node_of(brick?).or(own)
+            }
+            Cause::JobFailing if problem.message.contains(REFUSED_BY_REPLICA) => self.full.get(&(volume, problem.set)),
+            Cause::CorruptReplica => self.all.get(&Origin::CorruptData(volume, problem.set)),
+            // These name a brick that is in no set.
+            Cause::DrainedBrickDown | Cause::SpareUnusable => node_of(&problem.message),
+            _ => None,
+        }
+    }
+}
+
 /// Groups the problems. The worst groups come first.
 pub fn by_cause<'a>(problems: &[&'a Problem]) -> Vec<Group<'a>> {
     let origins: Vec<Origin<'a>> = problems.iter().enumerate().map(|(index, it)| origin_of(index, it)).collect();
-    let silent: BTreeSet<&str> = problems.iter().filter_map(|problem| problem.silent_node()).collect();
-    let shared = problems.iter().zip(&origins).filter(|(_, origin)| !matches!(origin, Origin::Own(_)));
-    let of_bricks: HashMap<&str, &Origin<'a>> =
-        shared.filter_map(|(problem, origin)| Some((problem.brick.as_deref()?, origin))).collect();
-    let follows_from = |problem: &Problem| match problem.cause {
-        Cause::ImagesMissing => of_bricks.get(problem.brick.as_deref()?).map(|origin| (*origin).clone()),
-        // These name a brick that is in no set.
-        Cause::DrainedBrickDown | Cause::SpareUnusable => {
-            let (node, _) = problem.message.split(' ').find_map(|word| word.split_once(":/"))?;
-            silent.get(node).map(|node| Origin::Node(node))
-        }
-        _ => None,
-    };
+    let mut roots = Roots::default();
+    problems.iter().zip(&origins).for_each(|(problem, origin)| roots.add(problem, origin));
     let (mut places, mut groups) = (HashMap::new(), Vec::<Vec<(bool, &Problem)>>::new());
     for (problem, own) in problems.iter().zip(&origins) {
-        let root = follows_from(problem);
-        let is_consequence = root.is_some();
-        let place = *places.entry(root.unwrap_or_else(|| own.clone())).or_insert(groups.len());
+        let root = roots.behind(problem).unwrap_or(own);
+        let place = *places.entry(root).or_insert(groups.len());
         groups.resize_with(groups.len().max(place + 1), Vec::new);
-        groups[place].push((is_consequence, problem));
+        groups[place].push((root != own, problem));
     }
     let ordered = groups.into_iter().map(|mut group| {
         group.sort_by_key(|(is_consequence, problem)| (*is_consequence, problem.brick.is_some()));
@@ -121,13 +174,17 @@ impl<'a> Group<'a> {
     pub fn describe(&self) -> String {
         let (first, bricks) = (self.first(), self.bricks());
         match (first.cause, first.silent_node(), &bricks[..]) {
-            (_, Some(node), _) => first.message.replacen("its node", node, 1),
+            (_, Some(node), _) if first.brick.is_some() => first.message.replacen("its node", node, 1),
+            (_, Some(_), _) => {
+                let nodes = self.0.iter().filter(|it| it.brick.is_none() && it.silent_node().is_some());
+                list_names(&Vec::from_iter(nodes.map(|it| it.message.as_str())))
+            }
             (Cause::OutOfSync, _, [brick]) => format!("{brick} is out of sync"),
             (Cause::OutOfSync, ..) => format!("{} are out of sync", list_names(&bricks)),
             (Cause::BrokenPath, ..) if self.0.len() > 1 => {
                 format!("{}, like {} of the other mounts", first.message, self.0.len() - 1)
             }
-            _ if first.brick.is_some() => format!("{}: {}", bricks.join(", "), first.message),
+            _ if first.brick.is_some() => format!("{}: {}", list_names(&bricks), first.message),
             _ => first.describe(),
         }
     }

@@ -36,6 +36,8 @@ pub struct ObservedRaft {
     pub no_majority: Option<NoMajority>,
     /// The nodes on which Raft has stopped.
     pub stopped_on: Vec<String>,
+    /// The nodes whose state directories are on a full file system.
+    pub full_on: Vec<String>,
     /// The voters do not match the cluster's nodes yet.
     pub are_voters_changing: bool,
     /// The leader has confirmed that the cluster state is current. A node that has just started still has the state in

@@ -1,5 +1,6 @@
 //! Turns observations into problems.
 
+use super::groups::list_names;
 use super::misplaced::Misplaced;
 use super::{Cause, Fault, Impact, Observed, ObservedVolume, Problem, Verdict};
 use crate::cluster::map::{MemberMap, SetMap};
@@ -69,8 +70,12 @@ fn cluster_faults(Observed { raft, nodes, .. }: &Observed) -> Vec<Fault> {
     for node in &raft.stopped_on {
         faults.push(Fault::new(Cause::RaftStopped, format!("Raft has stopped on {node}")));
     }
+    for node in &raft.full_on {
+        faults.push(Fault::new(Cause::StateDiskFull, format!("the disk of the state directory is full on {node}")));
+    }
     for node in nodes.iter().filter(|node| !node.is_reachable || !node.unreachable_from.is_empty()) {
-        let from = if node.is_reachable { " from some nodes" } else { "" };
+        let others: Vec<&str> = node.unreachable_from.iter().map(|it| it.from.as_str()).collect();
+        let from = if node.is_reachable { format!(" from {}", list_names(&others)) } else { String::new() };
         faults.push(Fault::new(Cause::NodeUnreachable, format!("{} is unreachable{from}", node.name)));
     }
     if !raft.is_confirmed {

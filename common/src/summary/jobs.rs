@@ -1,5 +1,7 @@
 //! The unfinished jobs of all volumes.
 
+use crate::cluster::elastic::RunState;
+use crate::cluster::map::VolumeMap;
 use crate::cluster::resize_report::{Operation, ResizeState, ResizeStatus};
 use crate::health::{Observed, ObservedVolume};
 use crate::jobs::{BrickJob, JobKind, JobReport, describe_seconds};
@@ -55,7 +57,8 @@ pub(super) fn list(observed: &Observed, backlogs: &BTreeMap<&str, u64>) -> Vec<S
                 kind: status.kind.name().to_owned(),
                 bytes_left: backlogs.get(status.subject.as_str()).copied().filter(|_| is_heal),
                 brick: Some(if is_heal { status.subject } else { brick }),
-                done_percent: status.done_ppm.map(|ppm| ppm / 10_000),
+                // The repeated steps of a failing job count as progress.
+                done_percent: status.done_ppm.filter(|_| !status.failing).map(|ppm| ppm / 10_000),
                 seconds_left: status.seconds_left,
                 error: status.error,
             }
@@ -65,6 +68,22 @@ pub(super) fn list(observed: &Observed, backlogs: &BTreeMap<&str, u64>) -> Vec<S
     }
     jobs.sort_by_key(|job| (job.error.is_none(), Reverse(job.seconds_left)));
     jobs
+}
+
+fn awaits_commit(map: &VolumeMap) -> bool {
+    map.run().is_some_and(|run| run.is_removal() && run.state == RunState::Completed)
+}
+
+/// A sentence about the first remove-brick that will not continue by itself. It endangers no data, so it is not a problem.
+pub(super) fn waiting_removal(observed: &Observed) -> Option<String> {
+    observed.volumes.iter().map(|volume| &volume.state.map).find_map(|map| {
+        let what = match map.run()?.state {
+            RunState::Failed => "has failed",
+            _ if awaits_commit(map) => "waits for 'commit'",
+            _ => return None,
+        };
+        Some(format!("The remove-brick of volume {} {what}.", map.name))
+    })
 }
 
 /// A rebalance or remove-brick that is running, or waits for an operator.
@@ -80,6 +99,7 @@ fn resize_run(volume: &ObservedVolume) -> Option<SummaryJob> {
         ResizeState::Running => None,
         ResizeState::Paused => Some(format!("paused: {note}")),
         ResizeState::Failed => Some(format!("failed: {note}")),
+        ResizeState::Completed if awaits_commit(&volume.state.map) => Some(note),
         ResizeState::Planned | ResizeState::Completed | ResizeState::Stopped => return None,
     };
     let share = |done: u64, left: u64| (u128::from(done) * 100).checked_div(u128::from(done) + u128::from(left));
@@ -88,9 +108,13 @@ fn resize_run(volume: &ObservedVolume) -> Option<SummaryJob> {
         volume: run.volume,
         kind: kind.to_owned(),
         brick: None,
-        done_percent: Some(shares.into_iter().flatten().min().unwrap_or(0) as u32),
+        done_percent: Some(shares.into_iter().flatten().min().unwrap_or(if run.state == ResizeState::Completed {
+            100
+        } else {
+            0
+        }) as u32),
         seconds_left: run.seconds_left,
-        bytes_left: Some(run.left.bytes),
+        bytes_left: Some(run.left.bytes).filter(|bytes| *bytes > 0),
         error,
     })
 }

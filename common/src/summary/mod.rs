@@ -65,7 +65,7 @@ impl Severity {
 pub struct Summary {
     /// How bad it is.
     pub state: Severity,
-    /// Whether some problem will not end by itself.
+    /// Whether some problem will not end by itself, or a remove-brick waits for an operator.
     pub needs_person: bool,
     /// Both in words.
     pub headline: String,
@@ -138,8 +138,13 @@ impl Summary {
             per_second: load.per_second,
         };
         let volumes: Vec<SummaryVolume> = volumes.iter().map(describe).collect();
-        let (state, needs_person) = (severity(&verdict.cluster()), problems.iter().any(|it| it.needs_person));
-        let headline = headline(&verdict.cluster(), needs_person, &volumes);
+        let (health, removal) = (verdict.cluster(), jobs::waiting_removal(observed));
+        let (state, needs_person) = (severity(&health), removal.is_some() || problems.iter().any(|it| it.needs_person));
+        let headline = match removal {
+            Some(removal) if health.is_healthy() => format!("This needs a person. {removal}"),
+            Some(removal) => format!("{} {removal}", headline(&health, needs_person, &volumes)),
+            None => headline(&health, needs_person, &volumes),
+        };
         let (problems_count, jobs_count) = (problems.len(), jobs.len());
         problems.truncate(PROBLEMS_SHOWN);
         jobs.truncate(JOBS_MAX);

@@ -53,7 +53,9 @@ impl Space {
 
     pub(super) fn of_volume(volume: &ObservedVolume) -> Space {
         let (map, disks) = (&volume.state.map, |set: &SetMap| {
-            Vec::from_iter(set.members.iter().filter_map(|member| measured(volume, member)))
+            // Writes do not wait for a brick that is out of sync.
+            let in_sync = set.members.iter().filter(|member| set.in_sync.contains(&member.brick));
+            Vec::from_iter(in_sync.filter_map(|member| measured(volume, member)))
         });
         let mut groups: BTreeMap<u16, Vec<&SetMap>> = BTreeMap::new();
         let width = map.stripes.map_or(1, |stripes| stripes.count);

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::cluster::command::{BrickAt, ChangeSet, Command, CreateVolume, NewBrick, ReplaceBrick, SetAt, apply};
-use crate::cluster::report::{NoMajority, NodeReport};
+use crate::cluster::elastic::{Elastic, Run, RunState};
+use crate::cluster::report::{NoMajority, NodeReport, Unreachable};
 use crate::cluster::state::{ClusterState, NodeRole, NodeState};
 use crate::health::{BrickStatus, Cause, Fault, ObservedRaft, ObservedVolume, judge};
 use crate::ids::{BrickId, ClusterId, NodeId, SetId, VolumeId};
@@ -26,8 +27,8 @@ impl Site {
     fn new() -> Site {
         let mut site = Site(ClusterState::of_one_node(ClusterId([9; 16]), NodeId([1; 16]), "n1"));
         site.0.nodes.extend((2..=4).map(|i| (NodeId([i; 16]), NodeState::first(&format!("n{i}"), Vec::new()))));
-        for (number, name) in VOLUMES {
-            let bricks = (1..=3).map(|node| new_brick(number, node, format!("/disk/{name}"))).collect();
+        for ((number, name), path) in VOLUMES.into_iter().zip(["/disk/a/brick", "/disk/b"]) {
+            let bricks = (1..=3).map(|node| new_brick(number, node, path.to_owned())).collect();
             let id = VolumeId([number; 16]);
             site.run(Command::CreateVolume(CreateVolume {
                 name: name.into(),
@@ -130,7 +131,7 @@ fn a_stopped_node_is_one_problem_and_so_is_a_lost_majority() {
 fn a_failed_disk_is_one_problem_and_two_different_faults_are_two() {
     let mut observed = Site::new().observe(&[]);
     (0..2).for_each(|volume| status(&mut observed, volume, 3).take_offline(Fault::new(Cause::DiskFailed, "EIO")));
-    let message = "n3:/disk/a, n3:/disk/b: EIO; volumes a and b are degraded";
+    let message = "n3:/disk/a/brick and n3:/disk/b: EIO; volumes a and b are degraded";
     assert_eq!(verdict(&observed), (Severity::Degraded, true, message.into()));
     status(&mut observed, 1, 3).take_offline(Fault::new(Cause::DiskFailed, "EROFS"));
     assert_eq!(summarise(&observed).problems.len(), 2);
@@ -142,11 +143,11 @@ fn a_heal_needs_nobody_unless_it_fails() {
     site.drop_node_3(LeaveReason::Lost);
     site.change(10, SetChange::StartCatchUp { brick: brick(10, 3), incarnation: 1 });
     let mut observed = site.observe(&[]);
-    let message = "n3:/disk/a and n3:/disk/b are out of sync; volumes a and b are degraded";
+    let message = "n3:/disk/a/brick and n3:/disk/b are out of sync; volumes a and b are degraded";
     assert_eq!(verdict(&observed), (Severity::Degraded, false, message.into()));
     status(&mut observed, 0, 1).jobs.push(JobStatus {
         kind: JobKind::Heal,
-        subject: "n3:/disk/a".into(),
+        subject: "n3:/disk/a/brick".into(),
         objects: 0,
         bytes: 0,
         done_ppm: Some(420_000),
@@ -157,7 +158,7 @@ fn a_heal_needs_nobody_unless_it_fails() {
         failing: false,
     });
     let job = &summarise(&observed).jobs[0];
-    assert_eq!((job.brick.as_deref(), job.describe_progress().as_str()), (Some("n3:/disk/a"), "42%, 3 min left"));
+    assert_eq!((job.brick.as_deref(), job.describe_progress().as_str()), (Some("n3:/disk/a/brick"), "42%, 3 min left"));
     status(&mut observed, 0, 1).jobs[0].failing = true;
     assert!(verdict(&observed).1);
 }
@@ -179,7 +180,7 @@ fn a_failed_disk_needs_nobody_while_its_replacement_is_filled() {
     site.change(10, SetChange::StartCatchUp { brick: brick(10, 4), incarnation: 1 });
     let mut observed = site.observe(&[]);
     status(&mut observed, 0, 3).take_offline(Fault::new(Cause::DiskFailed, "EIO"));
-    let message = "n3:/disk/a: EIO; volume a is degraded; being replaced by n4:/new";
+    let message = "n3:/disk/a/brick: EIO; volume a is degraded; being replaced by n4:/new";
     assert_eq!(verdict(&observed), (Severity::Degraded, false, message.into()));
     status(&mut observed, 0, 4).take_offline(Fault::new(Cause::DiskFailed, "EIO"));
     assert!(summarise(&observed).problems.iter().all(|problem| problem.needs_person));
@@ -236,4 +237,46 @@ fn the_disks_of_an_older_release_are_not_guessed() {
     let mut observed = Site::new().observe(&[]);
     (0..2).for_each(|volume| status(&mut observed, volume, 3).device = None);
     assert_eq!(summarise(&observed).capacity, Space { total_bytes: 2_000, free_bytes: 300, complete: false });
+}
+
+#[test]
+fn a_partition_a_full_heal_target_and_a_lost_block_are_one_problem_each() {
+    let mut site = Site::new();
+    site.drop_node_3(LeaveReason::Lost);
+    let mut observed = site.observe(&[]);
+    for (node, from) in [(1, "n3"), (2, "n2")] {
+        observed.nodes[node].unreachable_from.push(Unreachable {
+            from: from.into(),
+            for_ms: None,
+            reason: String::new(),
+        });
+    }
+    let message = "n2 is unreachable from n3 and n3 is unreachable from n2; volumes a and b are degraded";
+    assert_eq!(verdict(&observed), (Severity::Degraded, true, message.into()));
+
+    let mut observed = site.observe(&[]);
+    (0..2).for_each(|volume| status(&mut observed, volume, 3).is_full = true);
+    status(&mut observed, 0, 3).free_bytes = 0;
+    status(&mut observed, 0, 1).faults.push(Fault::new(Cause::JobFailing, crate::jobs::REFUSED_BY_REPLICA));
+    let (state, needs_person, message) = verdict(&observed);
+    assert!(state == Severity::Degraded && needs_person && message.contains("n3:/disk/b: full"), "{message}");
+    assert_eq!(summarise(&observed).volumes[0].capacity.free_bytes, 100);
+
+    let mut observed = Site::new().observe(&[]);
+    status(&mut observed, 0, 1).set_faults.push(Fault::new(Cause::CorruptData, "lost"));
+    (1..=3).for_each(|node| status(&mut observed, 0, node).faults.push(Fault::new(Cause::CorruptReplica, "bad")));
+    assert_eq!(verdict(&observed), (Severity::Unavailable, true, "set 0: lost; volume a is damaged".into()));
+}
+
+#[test]
+fn a_removal_that_has_failed_or_waits_for_its_commit_is_in_the_first_line() {
+    for (state, end) in [(RunState::Failed, "has failed."), (RunState::Completed, "waits for 'commit'.")] {
+        let mut observed = Site::new().observe(&[]);
+        let run = Run { id: 1, leaving: [SetId(0)].into(), state, is_forced: false, moves_parts: false };
+        let map = &mut std::sync::Arc::make_mut(&mut observed.volumes[0].state).map;
+        map.elastic = Some(Elastic { run: Some(run), ..Default::default() });
+        let Summary { needs_person, headline, jobs, .. } = summarise(&observed);
+        assert_eq!(headline, format!("This needs a person. The remove-brick of volume a {end}"));
+        assert!(needs_person && jobs[0].error.is_some(), "{jobs:?}");
+    }
 }

@@ -89,6 +89,8 @@ pub struct Node {
     pub(super) changing_members: tokio::sync::Mutex<()>,
     /// See `Look::unserved`.
     pub(super) unserved: watch::Sender<Vec<BrickId>>,
+    /// See `StoreLook::is_full`.
+    pub(super) is_store_full: watch::Sender<bool>,
     /// Set once the node has joined another cluster: everything starts anew.
     pub(super) is_rejoined: watch::Sender<bool>,
 }
@@ -176,6 +178,7 @@ impl Node {
             store: StoreLook {
                 sync_ms: u64::try_from(self.member.db().sync_time().as_millis()).unwrap_or(u64::MAX),
                 is_recovering: self.member.is_recovering(),
+                is_full: *self.is_store_full.borrow(),
             },
         }
     }

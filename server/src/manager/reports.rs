@@ -109,6 +109,7 @@ pub(super) fn observe_nodes(state: &ClusterState, own: NodeId, looks: &Looks, is
         leader: leader.map(|leader| leader.name.clone()),
         no_majority: find_no_majority(state, own, looks, now_ms()),
         stopped_on: stopped.map(|look| name_of(state, look.node)).collect(),
+        full_on: looks.values().filter(|look| look.store.is_full).map(|look| name_of(state, look.node)).collect(),
         // A node that was removed votes until another one does in its place.
         are_voters_changing: voters.len() != count_voters(state.nodes.len())
             || voters.iter().any(|voter| !state.nodes.contains_key(voter)),

@@ -166,6 +166,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
         asks: SetAsks::default(),
         unserved: watch::Sender::default(),
         changing_members: Default::default(),
+        is_store_full: watch::Sender::new(false),
         is_rejoined: watch::Sender::new(false),
     });
     let opened = Opened { node, records, cluster: own.cluster, thread };
@@ -281,6 +282,7 @@ impl Opened {
         drop(self.thread.run(node.clone().elect_on_slow_disks()));
         drop(self.thread.run(recovery::watch_store(node.clone())));
         drop(self.thread.run(state_disk::restart_when_writable(node.clone())));
+        drop(self.thread.run(state_disk::watch_space(node.clone())));
         drop(self.thread.run(node.clone().announce_addresses()));
         let tell = node.clone().tell(settings.clone());
         if node.is_alone() {

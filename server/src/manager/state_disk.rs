@@ -1,4 +1,5 @@
-//! Restarts a node inside its process when Raft has stopped for a disk error, and the state directory's disk works again.
+//! Watches the disk of the state directory: reports it when it is full, and restarts the node inside its process when Raft has
+//! stopped for a disk error and the disk works again.
 //!
 //! Neither openraft nor sled continues after a failed write. The restart also reopens the node's bricks, so it waits longer
 //! each time.
@@ -6,6 +7,8 @@
 use crate::manager::node::Node;
 use crate::manager::recovery::DB_NAME;
 use crate::manager::reserve;
+use crate::manager::ticks::every;
+use brickfs_common::cluster::host_facts::STATE_FULL_BYTES;
 use rustix::fs::Advice;
 use std::fs::{self, File};
 use std::io;
@@ -22,6 +25,20 @@ const FORGET_AFTER: Duration = Duration::from_secs(3_600);
 
 /// It is static because a restart replaces everything else.
 static RESTARTS: AtomicU32 = AtomicU32::new(0);
+
+/// Tells the other nodes whether the disk is full. Asking it when they ask could keep them waiting for a disk that hangs.
+pub(super) async fn watch_space(node: Arc<Node>) {
+    let mut ticks = every(PAUSE_MIN);
+    loop {
+        ticks.tick().await;
+        let dir = node.state_dir.clone();
+        // A disk that fails is reported when Raft stops.
+        if let Ok(Ok(space)) = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&dir)).await {
+            let free_bytes = space.f_bavail.saturating_mul(space.f_frsize);
+            node.is_store_full.send_replace(space.f_blocks > 0 && free_bytes < STATE_FULL_BYTES);
+        }
+    }
+}
 
 /// Runs until it has asked for the restart, or is dropped.
 pub(super) async fn restart_when_writable(node: Arc<Node>) {

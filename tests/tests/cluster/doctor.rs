@@ -139,7 +139,7 @@ fn stopped_nodes_and_a_lost_majority_are_found() {
         let mut site = Site::start(case, 3, 3)?;
         site.nodes.stop(3)?;
         wait_for_problem(&site.nodes, "ports", "node-3", "start brickd on node-3")?;
-        wait_for_problem(&site.nodes, "ports", "node-3", &format!("volume {VOLUME} is degraded"))?;
+        wait_for_problem(&site.nodes, "ports", "node-3", &format!("volume {VOLUME} is unavailable"))?;
         eventually_ok("the node is the only problem", WITHIN, || {
             let report = Report::of_node(&site.nodes, 1)?;
             ensure!(report.0["problems"] == 1, "{:#}", report.0);
@@ -187,6 +187,7 @@ fn full_and_read_only_disks_of_another_node_are_found() {
         nodes.join_all()?;
         let brick = brick_on(2, &disk.path().join("brick"));
         nodes.create(1, "v", std::slice::from_ref(&brick))?.ok()?;
+        nodes.brickctl(1, &["volume", "start", "v"])?.ok()?;
         Report::of_node(&nodes, 1)?.has("ok", "bricks", &brick, "ext4")?.has(
             "warning",
             "state-disk",
@@ -199,6 +200,15 @@ fn full_and_read_only_disks_of_another_node_are_found() {
         }
         wait_for_problem(&nodes, "bricks", &brick, "the disk is full")?;
         wait_for_problem(&nodes, "state-disk", "node-2", "the disk is full")?;
+        eventually_ok("each disk is one problem, also in the status", WITHIN, || {
+            let (report, status) = (Report::of_node(&nodes, 1)?, nodes.json(1, &["status"])?);
+            ensure!(report.0["problems"] == 2, "{:#}", report.0);
+            ensure!(
+                status["problems"][0]["cause"] == "full" && status["problems"][1]["cause"] == "state-disk-full",
+                "{status:#}"
+            );
+            Ok(())
+        })?;
         disk.turn_read_only()?;
         wait_for_problem(&nodes, "bricks", &brick, "is read-only")
     });

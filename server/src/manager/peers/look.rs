@@ -51,4 +51,6 @@ pub struct StoreLook {
     pub sync_ms: u64,
     /// It was lost, and the node has not caught up yet.
     pub is_recovering: bool,
+    /// Its file system is full.
+    pub is_full: bool,
 }
