@@ -52,14 +52,19 @@ pub(super) fn list(observed: &Observed, backlogs: &BTreeMap<&str, u64>) -> Vec<S
         let is_shown = |job: &BrickJob| run.is_none() || job.status.kind != JobKind::Rebalance || job.status.failing;
         let describe = |BrickJob { brick, status, .. }| {
             let is_heal = status.kind == JobKind::Heal && !status.subject.is_empty();
+            let bytes_left = backlogs.get(status.subject.as_str()).copied().filter(|_| is_heal);
+            // A heal counts steps, and does the cheap ones for names first. Its data may take longer than they suggest.
+            let by_data = bytes_left.and_then(|left| percent(status.bytes, left));
+            let data_seconds = bytes_left.and_then(|left| left.checked_div(status.bytes_per_second));
+            let done_percent = status.done_ppm.map(|ppm| (ppm / 10_000).min(by_data.unwrap_or(100)));
             SummaryJob {
                 volume: map.name.clone(),
                 kind: status.kind.name().to_owned(),
-                bytes_left: backlogs.get(status.subject.as_str()).copied().filter(|_| is_heal),
+                bytes_left,
                 brick: Some(if is_heal { status.subject } else { brick }),
                 // The repeated steps of a failing job count as progress.
-                done_percent: status.done_ppm.filter(|_| !status.failing).map(|ppm| ppm / 10_000),
-                seconds_left: status.seconds_left,
+                done_percent: done_percent.filter(|_| !status.failing),
+                seconds_left: status.seconds_left.max(data_seconds),
                 error: status.error,
             }
         };
@@ -68,6 +73,10 @@ pub(super) fn list(observed: &Observed, backlogs: &BTreeMap<&str, u64>) -> Vec<S
     }
     jobs.sort_by_key(|job| (job.error.is_none(), Reverse(job.seconds_left)));
     jobs
+}
+
+fn percent(done: u64, left: u64) -> Option<u32> {
+    (u128::from(done) * 100).checked_div(u128::from(done) + u128::from(left)).map(|percent| percent as u32)
 }
 
 fn awaits_commit(map: &VolumeMap) -> bool {
@@ -102,17 +111,13 @@ fn resize_run(volume: &ObservedVolume) -> Option<SummaryJob> {
         ResizeState::Completed if awaits_commit(&volume.state.map) => Some(note),
         ResizeState::Planned | ResizeState::Completed | ResizeState::Stopped => return None,
     };
-    let share = |done: u64, left: u64| (u128::from(done) * 100).checked_div(u128::from(done) + u128::from(left));
-    let shares = [share(run.moved.files, run.left.files), share(run.moved.bytes, run.left.bytes)];
+    let shares = [percent(run.moved.files, run.left.files), percent(run.moved.bytes, run.left.bytes)];
+    let if_empty = if run.state == ResizeState::Completed { 100 } else { 0 };
     Some(SummaryJob {
         volume: run.volume,
         kind: kind.to_owned(),
         brick: None,
-        done_percent: Some(shares.into_iter().flatten().min().unwrap_or(if run.state == ResizeState::Completed {
-            100
-        } else {
-            0
-        }) as u32),
+        done_percent: shares.into_iter().flatten().min().or(Some(if_empty)),
         seconds_left: run.seconds_left,
         bytes_left: Some(run.left.bytes).filter(|bytes| *bytes > 0),
         error,

@@ -159,6 +159,10 @@ fn a_heal_needs_nobody_unless_it_fails() {
     });
     let job = &summarise(&observed).jobs[0];
     assert_eq!((job.brick.as_deref(), job.describe_progress().as_str()), (Some("n3:/disk/a/brick"), "42%, 3 min left"));
+    let heal = &mut status(&mut observed, 0, 1).jobs[0];
+    (heal.bytes, heal.bytes_per_second) = (100, 1);
+    let job = &jobs::list(&observed, &BTreeMap::from([("n3:/disk/a/brick", 900)]))[0];
+    assert_eq!(job.describe_progress(), "10%, 15 min and 900 B left");
     status(&mut observed, 0, 1).jobs[0].failing = true;
     assert!(verdict(&observed).1);
 }

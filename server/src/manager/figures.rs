@@ -121,7 +121,6 @@ fn backlogs(manager: &Manager, volume: VolumeId, set: &SetMap) -> Vec<Backlog> {
             path: set.member(brick)?.path.clone(),
             items: left.names + left.objects + left.ranges,
             bytes: left.bytes,
-            done_percent: health.stage.map(|_| health.done_percent),
         })
     };
     health.others.into_iter().filter_map(backlog).collect()

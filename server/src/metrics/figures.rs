@@ -168,8 +168,6 @@ pub struct Backlog {
     pub items: u64,
     /// An estimate of the file data.
     pub bytes: u64,
-    /// The progress of its heal, if one is running.
-    pub done_percent: Option<u8>,
 }
 
 /// The snapshots of a volume.

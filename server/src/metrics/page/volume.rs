@@ -194,10 +194,7 @@ fn brick_state(set: &SetMap, member: &MemberMap, volume: &VolumeFigures, health:
         @if let Some(error) = figures.and_then(|brick| brick.error.as_ref()) { p { (error) } }
         @if figures.is_some_and(|brick| brick.is_mending) { p { "A recovery scan is running." } }
         @if let Some(backlog) = volume.backlogs.iter().find(|backlog| backlog.brick == id) {
-            p {
-                @if let Some(percent) = backlog.done_percent { progress max="100" value=(percent) {} }
-                (backlog.items) " items and " (size(backlog.bytes)) " to heal"
-            }
+            p { (size(backlog.bytes)) " to heal" }
         }
     }
 }
