@@ -22,7 +22,7 @@ pub struct Copier<'a> {
     /// An earlier run may have left changes unsynced, so even equal files and directories are synced.
     pub syncs_all: bool,
     /// The state of the source that this run has copied.
-    pub source_tally: &'a Tally,
+    pub source_tally: &'a Tally<'a>,
     pub report: &'a Report,
 }
 
@@ -124,6 +124,8 @@ impl Visitor for Copier<'_> {
     }
 
     fn file(&self, place: Place<'_>, source: &Node, target: Option<Node>) -> Result<(), Fault> {
+        // This comes first, so that a write during the copy counts as a later change.
+        self.source_tally.add(place.path, source.stat())?;
         let group = self.links.group(source.stat())?;
         let mut first = lock(&group);
         if let Some(first) = &*first {
@@ -141,12 +143,11 @@ impl Visitor for Copier<'_> {
             };
             *first = Some(FirstName { path: place.path.to_owned(), target_inode: target.stat().inode });
         }
-        self.source_tally.add(place.path, source.stat());
         Ok(())
     }
 
     fn enter(&self, place: Place<'_>, source: &Node, target: Option<Node>) -> Result<Option<Node>, Fault> {
-        self.source_tally.add(place.path, source.stat());
+        self.source_tally.add(place.path, source.stat())?;
         if let Some(target) = self.keep_if(place, target, |target| Ok(target.stat().is_dir()))? {
             return Ok(Some(target));
         }

@@ -5,7 +5,7 @@
 //! is detached at once. Its client then ends when the last descriptor is closed, even if this program is killed.
 
 use crate::mounts::no_answer;
-use crate::node::{Node, SHARD_DIRECTORY_INODE, Side};
+use crate::node::{Node, SHARD_DIRECTORY_INODE, SUBDIRECTORY_ADVICE, Side};
 use anyhow::{Context as _, anyhow, ensure};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{UnmountFlags, unmount};
@@ -27,6 +27,15 @@ const ADDRESS_OPTIONS: [&str; 7] = [
     "--xlator-option",
 ];
 const KEPT_FLAGS: [&str; 3] = ["--selinux", "--read-only", "--secure-mgmt"];
+const SUBDIRECTORY_OPTION: &str = "--subdir-mount=";
+const SHOW_SHARDS: [&str; 2] = ["--client-pid=-1", "--read-only"];
+/// The replicas of a file that was written without `features.ctime` have different times. With these options, the same
+/// replica answers in every run, unless it needs a heal.
+const ONE_REPLICA: [&str; 3] = [
+    "--xlator-option=*-replicate-*.read-subvolume-index=0",
+    "--xlator-option=*-replicate-*.choose-local=off",
+    "--xlator-option=*-replicate-*.consistent-metadata=on",
+];
 
 /// The volume behind the user's mount point.
 pub struct Volume {
@@ -45,7 +54,7 @@ impl Volume {
     /// The name of the volume, with the subdirectory if only that is mounted.
     pub fn name(&self) -> String {
         let value = |option: &str| self.options.iter().rev().find_map(|word| word.strip_prefix(option));
-        let parts = [value("--volfile-id=").or(value("--volfile=")), value("--subdir-mount=")];
+        let parts = [value("--volfile-id=").or(value("--volfile=")), value(SUBDIRECTORY_OPTION)];
         parts.into_iter().flatten().map(|part| part.trim_matches('/')).collect::<Vec<_>>().join("/")
     }
 
@@ -64,7 +73,29 @@ impl Volume {
 
     /// If the volume is sharded, mounts it as geo-replication does, which shows each shard as a file.
     pub fn mount_shards(&self, side: Side) -> anyhow::Result<Option<Node>> {
-        self.is_sharded.then(|| self.start_client(&["--client-pid=-1", "--read-only"], side)).transpose()
+        if !self.is_sharded {
+            return Ok(None);
+        }
+        let subdirectory = self.options.iter().rev().find_map(|word| word.strip_prefix(SUBDIRECTORY_OPTION));
+        if let Some(subdirectory) = subdirectory.map(|it| it.trim_matches('/')).filter(|it| !it.is_empty()) {
+            self.check_owns_shards(subdirectory, side)?;
+        }
+        self.start_client(&SHOW_SHARDS, side).map(Some)
+    }
+
+    /// A mount of a subdirectory reads zeros unless all shards were written through such a mount.
+    fn check_owns_shards(&self, subdirectory: &str, side: Side) -> anyhow::Result<()> {
+        let options = self.options.iter().filter(|word| !word.starts_with(SUBDIRECTORY_OPTION)).cloned().collect();
+        let root = Volume { point: self.point.clone(), options, is_sharded: true }.start_client(&SHOW_SHARDS, side)?;
+        for (level, directory) in Path::new(subdirectory).ancestors().enumerate() {
+            let shards = root.descend(directory).and_then(|it| it.child(".shard".as_ref()));
+            ensure!(
+                shards.with_context(|| no_answer(&self.point))?.is_some() == (level == 0),
+                "{} is a subdirectory of a sharded volume, and may show zeros instead of data: {SUBDIRECTORY_ADVICE}",
+                self.point.display()
+            );
+        }
+        Ok(())
     }
 
     /// Fails if one of this volume's private mounts may hide files or data.
@@ -97,7 +128,7 @@ impl Volume {
 fn run_client(options: &[String], more: &[&str], dir: &Path) -> io::Result<()> {
     let run = |program: &str| {
         let mut command = Command::new(program);
-        command.args(["--acl", "--capability", "--log-file", LOG]).args(options).args(more).arg(dir);
+        command.args(["--acl", "--capability", "--log-file", LOG]).args(ONE_REPLICA).args(options).args(more).arg(dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()
     };
     let status = match run("glusterfs") {

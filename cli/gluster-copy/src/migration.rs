@@ -76,7 +76,7 @@ impl Migration<'_> {
             Marker::new(identity, side, Pair { source, target }).write(brickfs)
         };
         mark(glusterfs, State::Ahead, State::Unfinished)?;
-        let source_tally = Tally::new(side == Side::Source);
+        let source_tally = Tally::new(side == Side::Source, self.contents.shard_root);
         self.walk(&Copier {
             contents: &self.contents,
             links: Links::default(),
@@ -87,15 +87,22 @@ impl Migration<'_> {
         })?;
         // The client that has written to GlusterFS shows other times than the bricks have.
         let fresh = (side == Side::Target).then(|| self.volume.mount(side)).transpose()?;
-        let target = State::Replaceable(self.survey_target(fresh.as_ref().unwrap_or(self.roots.target))?);
+        let shard_root = if side == Side::Target { self.volume.mount_shards(side)? } else { None };
+        let target =
+            State::Replaceable(self.survey_target(fresh.as_ref().unwrap_or(self.roots.target), shard_root.as_ref())?);
         self.watch.verdict()?;
         let is_whole = self.report.counts().failed == 0;
         let source = if is_whole { State::Replaceable(source_tally.sum()) } else { State::Ahead };
         mark(fresh.as_ref().unwrap_or(glusterfs), source, target)
     }
 
-    fn survey_target(&self, root: &Node) -> anyhow::Result<u64> {
-        survey(root, &Tally::new(self.mounts.gluster_side == Side::Target), self.args.jobs.into(), self.report)
+    fn survey_target(&self, root: &Node, shard_root: Option<&Node>) -> anyhow::Result<u64> {
+        survey(
+            root,
+            &Tally::new(self.mounts.gluster_side == Side::Target, shard_root),
+            self.args.jobs.into(),
+            self.report,
+        )
     }
 
     /// Refuses a copy that would destroy data. Returns whether everything in the target is known to be synced.
@@ -119,8 +126,8 @@ impl Migration<'_> {
         };
         ensure!(
             marker.volume.matches(&self.volume.name(), glusterfs).context("the root of the GlusterFS volume")?,
-            "the BrickFS volume is a copy of another GlusterFS volume, named '{}': check which volumes are mounted, \
-             or add --force to overwrite {to}",
+            "the BrickFS volume is a copy of another GlusterFS volume, named '{}', or all entries of that volume's root \
+             have been replaced since: check which volumes are mounted, or add --force to overwrite {to}",
             marker.volume.name
         );
         let states = marker.states(side);
@@ -131,7 +138,7 @@ impl Migration<'_> {
                  or add --force to overwrite {to}"
             ),
             State::Replaceable(sum) => {
-                let found = self.survey_target(self.roots.target)?;
+                let found = self.survey_target(self.roots.target, self.contents.shard_root)?;
                 self.watch.verdict()?;
                 ensure!(
                     found == sum,

@@ -17,6 +17,8 @@ use std::time::{Duration, SystemTime};
 const HEAL_DIRECTORY: &[u8] = b".glusterfs-anonymous-inode-";
 /// The inode number of `/.shard`, whose gfid is the same in all volumes.
 pub const SHARD_DIRECTORY_INODE: u64 = 0x977d_7a93_7aa8_4806;
+/// A client keeps shards in the top directory of its own mount, and takes those that are elsewhere for holes.
+pub const SUBDIRECTORY_ADVICE: &str = "see 'Subdirectory mounts of a sharded volume' in docs/migration.md";
 /// Times this recent may be given to another change too. It covers the clock's tick, writes in flight and a small skew.
 const SETTLING_TIME: Duration = Duration::from_secs(3);
 
@@ -187,6 +189,11 @@ impl Node {
         while let Some(entry) = entries.next() {
             let entry = self.check("list", entry)?;
             let (name, inode) = (entry.file_name().to_bytes(), entry.ino());
+            if inode == SHARD_DIRECTORY_INODE && name == b".shard" && !self.is_root {
+                return Err(Fault::Failed(format!(
+                    "this mount misreads the sharded files in it: {SUBDIRECTORY_ADVICE}"
+                )));
+            }
             let is_internal = self.is_root && (name.starts_with(HEAL_DIRECTORY) || inode == SHARD_DIRECTORY_INODE);
             if !is_internal && name != b"." && name != b".." {
                 let is_dir = entry.file_type() == FileType::Directory;

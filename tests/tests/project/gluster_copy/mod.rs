@@ -77,6 +77,16 @@ fn a_comparison_of_changes_reads_only_what_was_not_found_equal_before() {
     case(NEEDS, |case| scenario(case, "changed_comparison").map(drop));
 }
 
+#[test]
+fn a_mount_that_would_take_shards_for_holes_is_refused() {
+    case(NEEDS, |case| scenario(case, "subdirectory_shards").map(drop));
+}
+
+#[test]
+fn replicas_with_different_times_compare_equal_in_every_run() {
+    case(NEEDS, |case| scenario(case, "differing_replica_times").map(drop));
+}
+
 /// `MIGRATION_FILES=20000` gives the long form.
 #[test]
 fn a_sharded_volume_that_changes_during_the_copy_is_equal_after_the_switch() {

@@ -57,6 +57,59 @@ sharding_turned_off() {
   refuses 'turn features.shard on' compare old new
 }
 
+subdirectory_shards() {
+  create_sharded
+  head -c 9M /dev/urandom >reference
+  mkdir old/sub
+  mount_gluster old app --subdir-mount /sub
+  echo small >app/small
+  cp reference app/image
+  mount_gluster old old
+  tool 1 copy old new
+  says 'sub: this mount misreads'
+  tool 1 compare old new
+  tool 0 --force copy app new
+  if ! cmp reference new/image || [ "$(cat new/small)" != small ]; then fail "the subdirectory's files differ"; fi
+
+  create whole features.shard on features.shard-block-size 4MB
+  mount_gluster whole old
+  mkdir old/sub
+  cp reference old/sub/image
+  mount_gluster whole app --subdir-mount /sub
+  refuses 'may show zeros' --force copy app new
+  tool 1 --force --back copy new app
+  says 'may show zeros'
+
+  # The way back must not undo a write that changes only a shard.
+  tool 0 --force copy old new
+  tool 0 --back copy new old
+  put old/sub/image 8 later
+  mount_gluster whole old
+  refuses 'has been changed since the last copy' --back copy new old
+}
+
+differing_replica_times() {
+  g volume create old replica 2 "$host:$dir/disk/old"{0,1,2,3} force
+  g volume set old features.ctime off
+  start old
+  # The heal daemon changes the root's time once, when it creates this directory.
+  has_heal_directories() { [ "$(compgen -G 'disk/old?/.glusterfs-anonymous-inode-*' | wc -l)" = 4 ]; }
+  wait_for has_heal_directories
+  mount_gluster old old
+  mkdir old/{a,b,c}
+  for file in old/{a,b,c}/{1..10}; do echo text >"$file"; done
+  find disk/old{1,3}/{a,b,c} -exec touch -d '-1 min' {} +
+  for _ in 1 2 3; do
+    tool 0 copy old new
+    is_equal --changed old new
+  done
+  echo work >>new/a/1
+  for _ in 1 2; do
+    tool 0 --back copy new old
+    is_equal --back --changed new old
+  done
+}
+
 hidden_changes() {
   create_old
   mkdir app/a app/b
