@@ -332,7 +332,7 @@ live_volume() {
   start old
   mount_gluster old old
   mount_gluster old app
-  local applications=$here/../../project/gluster_copy/applications.py
+  local applications=$here/../../project/gluster_copy/live_changes.py
   python3 "$applications" fill app "$1"
   python3 "$applications" work app "$1" >work.log &
   local work=$!

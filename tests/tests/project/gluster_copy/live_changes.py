@@ -1,4 +1,4 @@
-"""applications.py fill|work DIR FILES: fills a volume with small files and a sparse image, or changes them until SIGTERM."""
+"""live_changes.py fill|work DIR FILES: fills a volume with small files and a sparse image, or changes them until SIGTERM."""
 
 import os
 import random
