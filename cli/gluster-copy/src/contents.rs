@@ -5,7 +5,7 @@
 use crate::blocks::{Blocks, Holes, Opened};
 use crate::mounts::Pair;
 use crate::node::{Fault, Node, Side, Stat};
-use crate::records::{Finding, Key, Records};
+use crate::records::{Extent, Finding, Key, Records};
 use crate::report::Report;
 use crate::shards::Shards;
 use crate::throttle::Throttle;
@@ -31,6 +31,8 @@ struct Part {
     range: Range<u64>,
     /// The attributes in GlusterFS that change with the contents, if there are such.
     stamp: Option<Stat>,
+    /// See `Shards::locate`.
+    location: Option<u64>,
     is_hole_in_glusterfs: bool,
 }
 
@@ -41,8 +43,8 @@ pub struct Outcome {
     pub differed: bool,
     /// The target, if it was opened. A copy has yet to sync it.
     pub target: Option<File>,
-    /// The stamp, length and finding of the parts that can be recorded.
-    findings: Vec<(Stat, u64, Finding)>,
+    /// The stamp, extent and finding of the parts that can be recorded.
+    findings: Vec<(Stat, Extent, Finding)>,
     is_sharded: bool,
 }
 
@@ -79,11 +81,11 @@ impl Contents<'_> {
     /// Records the findings, once the target is synced and `nodes` has its final attributes.
     pub fn record(&self, nodes: Pair<&Node>, outcome: &Outcome) -> Result<(), Fault> {
         let (glusterfs, brickfs) = nodes.by_system(self.gluster_side);
-        for (stamp, length, finding) in &outcome.findings {
+        for (stamp, extent, finding) in &outcome.findings {
             let stamp = if outcome.is_sharded { stamp } else { glusterfs.stat() };
             // The stamp of a shard is from before the write.
             if !(outcome.is_sharded && self.gluster_side == Side::Target && *finding == Finding::Copied) {
-                self.add(Key::new(stamp, brickfs.stat(), *length), *finding)?;
+                self.add(Key::new(stamp, brickfs.stat(), *extent), *finding)?;
             }
         }
         Ok(())
@@ -111,11 +113,11 @@ impl Contents<'_> {
         outcome.is_sharded = shards.is_some();
         // GlusterFS can read ahead of a part, so only a time before the first read is safe.
         let start = SystemTime::now();
-        let mut source = None;
+        let (mut source, mut has_moved) = (None, false);
         for index in 0..size.div_ceil(shards.as_ref().map_or(u64::MAX, Shards::block_size)) {
             let part = find_part(glusterfs, shards.as_ref(), index, size)?;
-            let length = part.range.end - part.range.start;
-            let key = part.stamp.map(|stamp| Key::new(&stamp, brickfs.stat(), length));
+            let extent = Extent { length: part.range.end - part.range.start, location: part.location };
+            let key = part.stamp.map(|stamp| Key::new(&stamp, brickfs.stat(), extent));
             let known = key.map_or(Finding::Unknown, |key| self.records.find(key));
             let is_trusted = self.trusted.is_some_and(|trusted| known >= trusted);
             let mut finding = known;
@@ -133,28 +135,37 @@ impl Contents<'_> {
                 };
                 finding = visit(Blocks { files, throttle: &self.throttle, report: self.report }, part.range)?;
                 outcome.differed |= finding != Finding::Verified;
+                if let Some(shards) = shards.as_ref().filter(|_| index > 0 && self.gluster_side == Side::Source) {
+                    has_moved |= shards.locate(index)?.map(|(_, location)| location) != part.location;
+                }
                 if let Some(key) = key.filter(|_| finding != Finding::Verified && known != Finding::Unknown) {
                     self.add(key, Finding::Unknown)?;
                 }
             }
             if let Some(stamp) = part.stamp.filter(|_| finding != Finding::Unknown) {
                 let source_stamp = Pair::of(self.gluster_side, &stamp, brickfs.stat()).source;
-                outcome.findings.extend(source_stamp.is_settled(start).then_some((stamp, length, finding)));
+                outcome.findings.extend(source_stamp.is_settled(start).then_some((stamp, extent, finding)));
             }
         }
-        Ok(())
+        // The other parts were worth copying, but none is recorded.
+        if has_moved { Err(Fault::Vanished) } else { Ok(()) }
     }
 }
 
 fn find_part(glusterfs: &Node, shards: Option<&Shards>, index: u64, size: u64) -> Result<Part, Fault> {
     let Some(shards) = shards else {
-        return Ok(Part { range: 0..size, stamp: Some(*glusterfs.stat()), is_hole_in_glusterfs: false });
+        return Ok(Part {
+            range: 0..size,
+            stamp: Some(*glusterfs.stat()),
+            location: None,
+            is_hole_in_glusterfs: false,
+        });
     };
     let start = index * shards.block_size();
     // The first shard is the file itself, whose attributes are mixed with those of the others. It is always read.
-    let stamp = if index == 0 { None } else { shards.stat(index)? };
+    let (stamp, location) = if index == 0 { None } else { shards.locate(index)? }.unzip();
     let range = start..size.min(start.saturating_add(shards.block_size()));
-    Ok(Part { range, stamp, is_hole_in_glusterfs: index > 0 && stamp.is_none() })
+    Ok(Part { range, stamp, location, is_hole_in_glusterfs: index > 0 && stamp.is_none() })
 }
 
 fn opened<'a>(node: &'a Node, slot: &'a mut Option<File>, access: OFlags, holes: Holes) -> Result<Opened<'a>, Fault> {

@@ -25,7 +25,7 @@ const SETTLING_TIME: Duration = Duration::from_secs(3);
 /// Why one name could not be handled.
 #[derive(Debug, thiserror::Error)]
 pub enum Fault {
-    #[error("it has vanished or shrunk meanwhile")]
+    #[error("it has vanished, shrunk or moved meanwhile")]
     Vanished,
     #[error("{0}")]
     Failed(String),
@@ -139,12 +139,12 @@ impl Node {
     pub fn child(&self, name: &OsStr) -> Result<Option<Node>, Fault> {
         match fs::openat(self, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty()) {
             Err(Errno::NOENT) => Ok(None),
-            opened => self.adopt(self.check("look up", opened)?).map(Some),
+            opened => self.adopt(self.check("find", opened)?).map(Some),
         }
     }
 
     pub fn existing_child(&self, name: &OsStr) -> Result<Node, Fault> {
-        self.check("look up", self.child(name)?.ok_or(Errno::NOENT))
+        self.check("find", self.child(name)?.ok_or(Errno::NOENT))
     }
 
     /// Opens a path of names below this directory.

@@ -29,15 +29,22 @@ pub enum Finding {
     Verified = 2,
 }
 
+/// The size of a part, and for a shard where it is stored.
+#[derive(Clone, Copy)]
+pub struct Extent {
+    pub length: u64,
+    pub location: Option<u64>,
+}
+
 #[derive(Clone, Copy)]
 pub struct Key(u128);
 
 impl Key {
-    /// `glusterfs` is a file or a shard, which covers `length` bytes of the file `brickfs`.
-    pub fn new(glusterfs: &Stat, brickfs: &Stat, length: u64) -> Key {
+    /// `glusterfs` is a file or a shard, which is a part of the file `brickfs`.
+    pub fn new(glusterfs: &Stat, brickfs: &Stat, Extent { length, location }: Extent) -> Key {
         let stamp = |stat: &Stat| (stat.inode, stat.size, stat.modified, stat.changed);
         // GlusterFS changes no time when a hole is punched, so the number of blocks has to show that.
-        let text = format!("{:?}", (stamp(glusterfs), glusterfs.blocks, stamp(brickfs), length));
+        let text = format!("{:?}", (stamp(glusterfs), glusterfs.blocks, stamp(brickfs), length, location));
         Key(xxh3_128(text.as_bytes()) & !FINDING_BITS)
     }
 }

@@ -8,11 +8,13 @@
 use crate::node::{Fault, Node, Stat};
 use crate::xattrs;
 use std::path::Path;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The lowest value of `features.shard-block-size`. A file keeps the value with which it was created.
 const BLOCK_SIZE_MIN: u64 = 4 << 20;
 const BLOCK_SIZE: &[u8] = b"trusted.glusterfs.shard.block-size";
 const FILE_SIZE: &[u8] = b"trusted.glusterfs.shard.file-size";
+const PATHS: &[u8] = b"trusted.glusterfs.pathinfo";
 const GFID: &[u8] = b"glusterfs.gfid.string";
 
 /// The shards of a file that has more than one.
@@ -52,13 +54,24 @@ impl Shards {
         self.block_size
     }
 
+    fn find(&self, index: u64) -> Result<Option<Node>, Fault> {
+        let Some(directory) = &self.directory else { return Ok(None) };
+        Ok(directory.child(format!("{}.{index}", self.gfid).as_ref())?.filter(|shard| shard.stat().size > 0))
+    }
+
     /// The attributes of a shard after the first, unless it is a hole.
     pub fn stat(&self, index: u64) -> Result<Option<Stat>, Fault> {
-        let Some(directory) = &self.directory else { return Ok(None) };
-        Ok(directory
-            .child(format!("{}.{index}", self.gfid).as_ref())?
-            .map(|shard| *shard.stat())
-            .filter(|stat| stat.size > 0))
+        Ok(self.find(index)?.map(|shard| *shard.stat()))
+    }
+
+    /// The same with a hash of the bricks that hold it. GlusterFS can return zeros for a shard that a rebalance moves during
+    /// the read, and the move changes none of its attributes.
+    pub fn locate(&self, index: u64) -> Result<Option<(Stat, u64)>, Fault> {
+        let Some(shard) = self.find(index)? else { return Ok(None) };
+        let paths = xattrs::get(&shard, PATHS)?.ok_or_else(|| unreadable("location"))?;
+        // The replicas are listed in the order of their replies.
+        let words = paths.split(|byte| b"() \0".contains(byte));
+        Ok(Some((*shard.stat(), words.map(xxh3_64).fold(0, u64::wrapping_add))))
     }
 }
 

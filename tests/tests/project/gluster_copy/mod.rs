@@ -87,6 +87,11 @@ fn replicas_with_different_times_compare_equal_in_every_run() {
     case(NEEDS, |case| scenario(case, "differing_replica_times").map(drop));
 }
 
+#[test]
+fn shards_that_a_rebalance_has_moved_are_read_again() {
+    case(NEEDS, |case| scenario(case, "moved_shards").map(drop));
+}
+
 /// `MIGRATION_FILES=20000` gives the long form.
 #[test]
 fn a_sharded_volume_that_changes_during_the_copy_is_equal_after_the_switch() {

@@ -88,6 +88,24 @@ subdirectory_shards() {
   refuses 'has been changed since the last copy' --back copy new old
 }
 
+moved_shards() {
+  create_sharded
+  # About half of the shards move to the new bricks.
+  for shard in {0..24}; do put old/image $((shard * 4 + 3)) data; done
+  settle
+  tool 0 copy old new
+  tool 0 copy --trust-shard-times old new
+  says ' 4.0 MiB read'
+  g volume add-brick old "$host:$dir/disk/old"{2,3} force
+  wait_for is_online old
+  g volume rebalance old start force
+  has_rebalanced() { [[ $(gluster volume rebalance old status) == *completed* ]]; }
+  wait_for has_rebalanced
+  mount_gluster old old
+  tool 0 copy --trust-shard-times old new
+  if grep -q ' 4.0 MiB read' err; then fail "the moved shards were trusted"; fi
+}
+
 differing_replica_times() {
   g volume create old replica 2 "$host:$dir/disk/old"{0,1,2,3} force
   g volume set old features.ctime off
