@@ -121,7 +121,8 @@ impl Contents<'_> {
             let known = key.map_or(Finding::Unknown, |key| self.records.find(key));
             let is_trusted = self.trusted.is_some_and(|trusted| known >= trusted);
             let mut finding = known;
-            if !is_trusted || (outcome.is_sharded && !self.trusts_shard_times) {
+            // GlusterFS returns zeros for a shard that it fails to find, so a shard counts only once a second read has agreed.
+            if !is_trusted || (outcome.is_sharded && !(self.trusts_shard_times && known == Finding::Verified)) {
                 let in_glusterfs = if part.is_hole_in_glusterfs { Holes::All } else { Holes::Hidden };
                 let holes = Pair::of(self.gluster_side, in_glusterfs, Holes::Seekable);
                 let files = Pair {

@@ -9,6 +9,7 @@ use crate::node::{Node, SHARD_DIRECTORY_INODE, SUBDIRECTORY_ADVICE, Side};
 use anyhow::{Context as _, anyhow, ensure};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{UnmountFlags, unmount};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
@@ -38,17 +39,19 @@ const ONE_REPLICA: [&str; 3] = [
 ];
 
 /// The volume behind the user's mount point.
+#[derive(Clone)]
 pub struct Volume {
     point: PathBuf,
     options: Vec<String>,
     is_sharded: bool,
+    bricks: BTreeSet<String>,
 }
 
 impl Volume {
     pub fn behind(point: &Path) -> anyhow::Result<Volume> {
-        let is_sharded = check_client(point, point)?;
+        let Graph { is_sharded, bricks, .. } = check_client(point, point)?;
         let line = fs::read_to_string(point.join(".meta/cmdline")).with_context(|| no_answer(point))?;
-        Ok(Volume { point: point.to_owned(), options: kept_options(&line), is_sharded })
+        Ok(Volume { point: point.to_owned(), options: kept_options(&line), is_sharded, bricks })
     }
 
     /// The name of the volume, with the subdirectory if only that is mounted.
@@ -86,7 +89,7 @@ impl Volume {
     /// A mount of a subdirectory reads zeros unless all shards were written through such a mount.
     fn check_owns_shards(&self, subdirectory: &str, side: Side) -> anyhow::Result<()> {
         let options = self.options.iter().filter(|word| !word.starts_with(SUBDIRECTORY_OPTION)).cloned().collect();
-        let root = Volume { point: self.point.clone(), options, is_sharded: true }.start_client(&SHOW_SHARDS, side)?;
+        let root = Volume { options, ..self.clone() }.start_client(&SHOW_SHARDS, side)?;
         for (level, directory) in Path::new(subdirectory).ancestors().enumerate() {
             let shards = root.descend(directory).and_then(|it| it.child(".shard".as_ref()));
             ensure!(
@@ -100,7 +103,9 @@ impl Volume {
 
     /// Fails if one of this volume's private mounts may hide files or data.
     pub fn check(&self, root: &Node) -> anyhow::Result<()> {
-        let is_sharded = check_client(&root.path(), &self.point)?;
+        let Graph { is_sharded, bricks, .. } = check_client(&root.path(), &self.point)?;
+        // A client that was started with other bricks takes the shards that have moved for holes.
+        ensure!(bricks == self.bricks, "the bricks of {} have changed: run this again", self.point.display());
         ensure!(
             is_sharded == self.is_sharded,
             "features.shard of {} has changed: mount it again",
@@ -162,7 +167,8 @@ fn kept_options(cmdline: &str) -> Vec<String> {
 /// What a client says about its translators.
 #[derive(Default)]
 struct Graph {
-    bricks: usize,
+    /// The names of the translators that connect to bricks.
+    bricks: BTreeSet<String>,
     lacks_brick: bool,
     has_acls: bool,
     has_parallel_readdir: bool,
@@ -179,7 +185,7 @@ impl Graph {
             if name.contains("-client-") {
                 let state = fs::read(entry.path().join("private"))?;
                 for value in state.split(|byte| *byte == b'\n').filter_map(|line| line.strip_prefix(b"connected = ")) {
-                    graph.bricks += 1;
+                    graph.bricks.insert(name.clone());
                     graph.lacks_brick |= value == b"0";
                 }
             }
@@ -193,10 +199,10 @@ impl Graph {
     }
 }
 
-/// Checks the client at `root`, and names it `point` in errors. Returns whether it shards files.
-fn check_client(root: &Path, point: &Path) -> anyhow::Result<bool> {
+/// Checks the client at `root`, and names it `point` in errors.
+fn check_client(root: &Path, point: &Path) -> anyhow::Result<Graph> {
     let graph = Graph::read(root).with_context(|| no_answer(point))?;
-    ensure!(graph.bricks > 0, no_answer(point));
+    ensure!(!graph.bricks.is_empty(), no_answer(point));
     let point = point.display();
     ensure!(!graph.lacks_brick, "{point} lacks a brick, so files may be hidden: see 'gluster volume status'");
     ensure!(graph.has_acls, "{point} hides ACLs: mount it with 'glusterfs --acl --capability'");
@@ -205,7 +211,7 @@ fn check_client(root: &Path, point: &Path) -> anyhow::Result<bool> {
         !graph.has_parallel_readdir,
         "{point} may report wrong sizes: turn performance.parallel-readdir off, and mount it again"
     );
-    Ok(graph.is_sharded)
+    Ok(graph)
 }
 
 /// Whether a mount without sharding shows shards from an earlier time.
@@ -230,7 +236,7 @@ mod tests {
 
     fn volume(line: &str) -> Volume {
         let options = kept_options(&format!("{{ \n  \"Cmdlinestr\": \"{line}\"\n}}"));
-        Volume { point: PathBuf::new(), options, is_sharded: false }
+        Volume { point: PathBuf::new(), options, is_sharded: false, bricks: BTreeSet::new() }
     }
 
     #[test]

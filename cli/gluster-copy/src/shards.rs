@@ -56,7 +56,9 @@ impl Shards {
 
     fn find(&self, index: u64) -> Result<Option<Node>, Fault> {
         let Some(directory) = &self.directory else { return Ok(None) };
-        Ok(directory.child(format!("{}.{index}", self.gfid).as_ref())?.filter(|shard| shard.stat().size > 0))
+        // A dispersed volume shows no size while the writer still holds the shard's lock.
+        let has_data = |shard: &Node| shard.stat().size > 0 || shard.stat().blocks > 0;
+        Ok(directory.child(format!("{}.{index}", self.gfid).as_ref())?.filter(has_data))
     }
 
     /// The attributes of a shard after the first, unless it is a hole.
@@ -68,7 +70,11 @@ impl Shards {
     /// the read, and the move changes none of its attributes.
     pub fn locate(&self, index: u64) -> Result<Option<(Stat, u64)>, Fault> {
         let Some(shard) = self.find(index)? else { return Ok(None) };
-        let paths = xattrs::get(&shard, PATHS)?.ok_or_else(|| unreadable("location"))?;
+        let paths = match xattrs::get(&shard, PATHS) {
+            // A dispersed volume cannot tell. Its shards then all have the same location.
+            Err(Fault::Failed(_)) => Vec::new(),
+            paths => paths?.unwrap_or_default(),
+        };
         // The replicas are listed in the order of their replies.
         let words = paths.split(|byte| b"() \0".contains(byte));
         Ok(Some((*shard.stat(), words.map(xxh3_64).fold(0, u64::wrapping_add))))

@@ -88,8 +88,13 @@ fn replicas_with_different_times_compare_equal_in_every_run() {
 }
 
 #[test]
-fn shards_that_a_rebalance_has_moved_are_read_again() {
+fn shards_are_trusted_only_after_a_second_read_and_while_they_stay_on_their_bricks() {
     case(NEEDS, |case| scenario(case, "moved_shards").map(drop));
+}
+
+#[test]
+fn a_sharded_file_on_a_dispersed_volume_is_copied() {
+    case(NEEDS, |case| scenario(case, "dispersed_shards").map(drop));
 }
 
 /// `MIGRATION_FILES=20000` gives the long form.

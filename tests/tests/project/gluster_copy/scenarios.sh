@@ -95,8 +95,21 @@ moved_shards() {
   settle
   tool 0 copy old new
   tool 0 copy --trust-shard-times old new
+  if grep -q ' 4.0 MiB read' err; then fail "shards that were read once were trusted"; fi
+  tool 0 copy --trust-shard-times old new
   says ' 4.0 MiB read'
+
+  head -c 3M /dev/urandom >old/slow
+  brickfs-gluster-copy copy --trust-shard-times --bwlimit 1M old new >out 2>err &
+  local copy=$!
+  wait_for test -e new/slow
+  kill -STOP "$copy"
   g volume add-brick old "$host:$dir/disk/old"{2,3} force
+  wait_for test -e old/.meta/graphs/active/old-client-3
+  kill -CONT "$copy"
+  if wait "$copy"; then fail "the copy has ignored the new bricks"; fi
+  says 'the bricks of .* have changed|does not answer'
+  rm old/slow
   wait_for is_online old
   g volume rebalance old start force
   has_rebalanced() { [[ $(gluster volume rebalance old status) == *completed* ]]; }
@@ -104,6 +117,17 @@ moved_shards() {
   mount_gluster old old
   tool 0 copy --trust-shard-times old new
   if grep -q ' 4.0 MiB read' err; then fail "the moved shards were trusted"; fi
+}
+
+dispersed_shards() {
+  g volume create old disperse 3 redundancy 1 "$host:$dir/disk/old"{0,1,2} force
+  g volume set old features.shard on features.shard-block-size 4MB
+  start old
+  mount_gluster old old
+  head -c 9M /dev/urandom | tee reference >old/image
+  tool 0 copy old new
+  cmp reference new/image
+  is_equal old new
 }
 
 differing_replica_times() {
