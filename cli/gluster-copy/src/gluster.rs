@@ -37,6 +37,9 @@ const ONE_REPLICA: [&str; 3] = [
     "--xlator-option=*-replicate-*.choose-local=off",
     "--xlator-option=*-replicate-*.consistent-metadata=on",
 ];
+/// A client that remembers the layout from before a rebalance would miss the files and shards that have moved since.
+const SEARCH_ALL_BRICKS: [&str; 2] =
+    ["--xlator-option=*-dht.lookup-optimize=off", "--xlator-option=*-dht.lookup-unhashed=on"];
 
 /// The volume behind the user's mount point.
 #[derive(Clone)]
@@ -133,7 +136,13 @@ impl Volume {
 fn run_client(options: &[String], more: &[&str], dir: &Path) -> io::Result<()> {
     let run = |program: &str| {
         let mut command = Command::new(program);
-        command.args(["--acl", "--capability", "--log-file", LOG]).args(ONE_REPLICA).args(options).args(more).arg(dir);
+        command
+            .args(["--acl", "--capability", "--log-file", LOG])
+            .args(ONE_REPLICA)
+            .args(SEARCH_ALL_BRICKS)
+            .args(options)
+            .args(more)
+            .arg(dir);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()
     };
     let status = match run("glusterfs") {

@@ -93,6 +93,11 @@ fn shards_are_trusted_only_after_a_second_read_and_while_they_stay_on_their_bric
 }
 
 #[test]
+fn shards_that_move_before_the_copy_reaches_them_are_found() {
+    case(NEEDS, |case| scenario(case, "rebalance_during_copy").map(drop));
+}
+
+#[test]
 fn a_sharded_file_on_a_dispersed_volume_is_copied() {
     case(NEEDS, |case| scenario(case, "dispersed_shards").map(drop));
 }

@@ -88,6 +88,12 @@ subdirectory_shards() {
   refuses 'has been changed since the last copy' --back copy new old
 }
 
+rebalance() {
+  g volume rebalance old start force
+  has_rebalanced() { [[ $(gluster volume rebalance old status) == *completed* ]]; }
+  wait_for has_rebalanced
+}
+
 moved_shards() {
   create_sharded
   # About half of the shards move to the new bricks.
@@ -111,12 +117,29 @@ moved_shards() {
   says 'the bricks of .* have changed|does not answer'
   rm old/slow
   wait_for is_online old
-  g volume rebalance old start force
-  has_rebalanced() { [[ $(gluster volume rebalance old status) == *completed* ]]; }
-  wait_for has_rebalanced
+  rebalance
   mount_gluster old old
   tool 0 copy --trust-shard-times old new
   if grep -q ' 4.0 MiB read' err; then fail "the moved shards were trusted"; fi
+}
+
+rebalance_during_copy() {
+  create_sharded
+  for shard in {0..16}; do put old/image $((shard * 4 + 3)) data; done
+  g volume add-brick old "$host:$dir/disk/old"{2,3} force
+  wait_for is_online old
+  mount_gluster old old
+  brickfs-gluster-copy copy --bwlimit 16M old new >out 2>err &
+  local copy=$!
+  has_reached_shards() { [ "$(stat -c %s new/image)" -gt $((4 << 20)) ]; }
+  wait_for has_reached_shards
+  kill -STOP "$copy"
+  rebalance
+  kill -CONT "$copy"
+  # Only the shard that was being read can be lost, and then the copy says so.
+  local least=17
+  wait "$copy" || { says 'image: .* moved' && least=16; }
+  [ "$(tr -d '\0' <new/image | wc -c)" -ge $((least * 4)) ] || fail "shards were taken for holes"
 }
 
 dispersed_shards() {
