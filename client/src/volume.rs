@@ -327,6 +327,18 @@ impl Volume {
         leases::granted_with(reply.request)
     }
 
+    /// Makes the next calls ask for the extended attributes of the objects on which they get leases.
+    #[doc(hidden)]
+    pub fn expect_xattr_queries(&self) {
+        self.links.first().view.leases.expect_xattr_queries();
+    }
+
+    /// Those attributes, once, inside a reply's `done`. They count only if `leases_of` has their lease.
+    #[doc(hidden)]
+    pub fn take_xattrs(&self, reply: &FopReply) -> Vec<(Lease, brickfs_common::leases::Xattrs)> {
+        leases::take_xattrs(reply.request)
+    }
+
     /// Asks a set for a new term; call `drive` afterwards. `done` runs after `LeaseEvent::Term`, or without it if the set
     /// refuses or is silent for about a term.
     pub fn renew_term(&self, set: SetId, done: Box<dyn FnOnce() + Send>) {

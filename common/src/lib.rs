@@ -38,3 +38,4 @@ pub mod stripes;
 pub mod versions;
 pub mod volume_spec;
 pub mod writeback;
+pub mod xattrs;

@@ -84,7 +84,7 @@ pub trait Backend: Send + Sync {
     fn renew_term(&self, set: SetId, done: Box<dyn FnOnce() + Send>);
     /// See `Volume::hold_acknowledgements`.
     fn hold_acknowledgements(&self, _holds: bool) {}
-    /// The volume, for reads from its backups.
+    /// The volume, for reads from its backups and for the extended attributes that come with leases.
     fn volume(&self) -> Option<&Volume> {
         None
     }

@@ -164,7 +164,8 @@ impl Fs {
 
     pub(crate) fn finish(self: &Arc<Self>, flight: Flight, reply: FopReply) {
         let leases = self.backend.leases_of(&reply);
-        if let Some((promise, asked)) = self.with(|state| state.finish(flight, &reply, &leases)) {
+        let xattrs = self.backend.volume().map(|volume| volume.take_xattrs(&reply)).unwrap_or_default();
+        if let Some((promise, asked)) = self.with(|state| state.finish(flight, &reply, &leases, xattrs)) {
             promise.fulfil(Ok(Answered { reply, asked }));
         }
     }

@@ -109,7 +109,10 @@ impl Stream {
         let Some(reply) = self.session.clone().call(header.clone(), fop.clone()).await else {
             return self.replies.close_channel();
         };
-        let grants = applicant.map(|applicant| applicant.grants(&reply)).unwrap_or_default();
+        let grants = match applicant {
+            Some(applicant) => applicant.grants(&reply).await,
+            None => Vec::new(),
+        };
         let headroom = self.session.gauge(&fop).and_then(|gauge| gauge.read(&reply));
         tracing::debug!(
             "{:?} gets for {}: {:?} {grants:?}",

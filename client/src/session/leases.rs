@@ -11,7 +11,7 @@ use crate::mistakes::Mistake;
 use crate::types::{Caller, Done};
 use brickfs_common::fop::{Fop, ObjectRef};
 use brickfs_common::ids::SetId;
-use brickfs_common::leases::{Cause, Grant, Lease, LeaseKey, Recall, Report, TERM, Terms};
+use brickfs_common::leases::{Cause, Grant, Lease, LeaseKey, Recall, Report, TERM, Terms, Xattrs};
 use brickfs_common::replicate::position::Position;
 use brickfs_proto::convert::fops::ClientMessage;
 use brickfs_proto::v1;
@@ -23,11 +23,18 @@ use std::time::Instant;
 thread_local! {
     /// The request whose reply this thread is handing out, and its leases. The released `Done` has no place for them.
     static GRANTED: RefCell<(u64, Vec<Lease>)> = const { RefCell::new((0, Vec::new())) };
+    /// The extended attributes that came with the grants of that reply.
+    static XATTRS: RefCell<Vec<(Lease, Xattrs)>> = const { RefCell::new(Vec::new()) };
 }
 
 /// The leases of the reply that is being handed out.
 pub(crate) fn granted_with(request: u64) -> Vec<Lease> {
     GRANTED.with_borrow(|(current, leases)| if *current == request { leases.clone() } else { Vec::new() })
+}
+
+/// The extended attributes of the same reply, once.
+pub(crate) fn take_xattrs(request: u64) -> Vec<(Lease, Xattrs)> {
+    if GRANTED.with_borrow(|(current, _)| *current == request) { XATTRS.take() } else { Vec::new() }
 }
 
 /// Takes the grants of a reply, and makes them available while `hand_out` runs.
@@ -36,7 +43,7 @@ pub(crate) fn with_grants(shared: &Session, request: u64, grants: Vec<v1::LeaseG
         return hand_out();
     }
     let (all, mut leases, mut events) = (&shared.view.leases, Vec::new(), Vec::new());
-    let mut state = shared.lock();
+    let (mut state, mut xattrs) = (shared.lock(), Vec::new());
     // Otherwise the server may still take an abandoned change for one that the cache will apply.
     let is_current = |asked: &v1::LeaseRequest| asked.last_abandoned == all.last_abandoned.load(Ordering::Acquire);
     let pending = state.pending.get_mut(request).filter(|pending| pending.call.lease.as_ref().is_some_and(is_current));
@@ -47,6 +54,8 @@ pub(crate) fn with_grants(shared: &Session, request: u64, grants: Vec<v1::LeaseG
         for grant in grants.into_iter().filter_map(|grant| Grant::try_from(grant).ok()) {
             let is_primary = shared.view.lead(grant.set).place == shared.place;
             if is_primary && *all.sources().entry(grant.set).or_insert(shared.place) == shared.place {
+                let known = grant.keys.iter().zip(&grant.xattrs);
+                xattrs.extend(known.filter_map(|(key, list)| Some(((grant.set, *key), list.clone()?))));
                 let (granted, term) = state.leases.terms.on_grant(grant, sent);
                 leases.extend(granted);
                 events.extend(term);
@@ -56,8 +65,10 @@ pub(crate) fn with_grants(shared: &Session, request: u64, grants: Vec<v1::LeaseG
     drop(state);
     events.into_iter().for_each(|event| all.tell(event));
     GRANTED.set((request, leases));
+    XATTRS.set(xattrs);
     hand_out();
     GRANTED.take();
+    XATTRS.take();
 }
 
 /// See `Terms::mark`. No backup would accept one of an earlier epoch.

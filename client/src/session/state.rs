@@ -67,7 +67,7 @@ impl SessionLeases {
     /// What a new call carries.
     pub fn next_request(&mut self, all: &Leases) -> Option<v1::LeaseRequest> {
         let (last_abandoned, report) = (all.last_abandoned.load(Ordering::Acquire), self.report.take());
-        all.is_enabled().then(|| LeaseRequest { last_abandoned, report }.into())
+        all.is_enabled().then(|| LeaseRequest { last_abandoned, report, wants_xattrs: all.take_xattr_call() }.into())
     }
 }
 

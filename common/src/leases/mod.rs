@@ -3,9 +3,11 @@
 
 mod local_opens;
 mod terms;
+mod xattrs;
 
 pub use local_opens::LocalOpens;
 pub use terms::Terms;
+pub use xattrs::Xattrs;
 
 use crate::attr::Timestamp;
 use crate::ids::{Gfid, SetId};
@@ -89,6 +91,8 @@ pub struct Grant {
     /// All acknowledged changes lie at or below it, and its epoch is the primary's. `None` without replicas, and before
     /// cluster version 8.
     pub mark: Option<Position>,
+    /// The extended attributes of the objects, in the order of `keys`. Empty unless the request has asked for them.
+    pub xattrs: Vec<Option<Xattrs>>,
 }
 
 /// The state of a leased file that a backup must have to serve a read.
@@ -131,6 +135,8 @@ pub struct LeaseRequest {
     pub last_abandoned: u64,
     /// Only with `Fop::Renew`.
     pub report: Option<Report>,
+    /// Programs have lately asked for extended attributes, so the grants should bring them.
+    pub wants_xattrs: bool,
 }
 
 /// A mount's acknowledgement of recalls to the set that the request addresses.

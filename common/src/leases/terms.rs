@@ -89,7 +89,7 @@ mod tests {
     const KEYS: [LeaseKey; 2] = [LeaseKey::Object(Gfid::ROOT), LeaseKey::Names(Gfid::ROOT)];
 
     fn grant(last_recall: u64) -> Grant {
-        Grant { set: SET, last_recall, term: TERM, keys: KEYS.to_vec(), mark: None }
+        Grant { set: SET, last_recall, term: TERM, keys: KEYS.to_vec(), mark: None, xattrs: Vec::new() }
     }
 
     #[test]

@@ -8,8 +8,9 @@ use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply};
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_common::leases::TERM;
+use brickfs_common::leases::{TERM, Xattrs};
 use brickfs_common::name::Name;
+use bytes::Bytes;
 use std::time::Instant;
 
 const CAPABILITY: &[u8] = b"security.capability";
@@ -71,7 +72,15 @@ fn reply_from(object: &Object, fop: &Fop) -> Option<FopReply> {
             let [start, end] = [0, *size].map(|it| offset.saturating_add(it.into()).min(data.len() as u64) as usize);
             Some(FopReply { result: Ok(Answer::Data(data.slice(start..end))), ..with_attr(object.leased_attr()?) })
         }
-        _ => object.reply_to(fop).map(with_result),
+        _ => object.reply_to(fop).or_else(|| result_from_xattrs(object.xattrs.as_ref()?, fop)).map(with_result),
+    }
+}
+
+fn result_from_xattrs(xattrs: &Xattrs, fop: &Fop) -> Option<Result<Answer, Errno>> {
+    match fop {
+        Fop::GetXattr { name, .. } => Some(xattrs.get(name)?.map(|value| Answer::Data(Bytes::copy_from_slice(value)))),
+        Fop::ListXattr { .. } => Some(Ok(Answer::Data(xattrs.names().into()))),
+        _ => None,
     }
 }
 

@@ -6,6 +6,7 @@ use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop};
 use brickfs_common::ids::{Gfid, SetId};
+use brickfs_common::leases::Xattrs;
 use brickfs_common::name::Name;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
@@ -63,6 +64,8 @@ pub struct Object {
     pub lacks_capability: bool,
     names: Vec<(Gfid, Name)>,
     replies: Vec<(Fop, Result<Answer, Errno>)>,
+    /// All its extended attributes, if a grant has brought them.
+    pub xattrs: Option<Xattrs>,
     /// The whole file.
     pub data: Option<Bytes>,
     /// A grant has followed the mount's last change of it, so the set's mark includes that change.
@@ -78,7 +81,8 @@ impl Weigh for Object {
             Ok(Answer::Data(data)) => data.len(),
             _ => 0,
         });
-        names.chain(replies).map(|bytes| bytes + DETAIL_BYTES).sum()
+        let xattrs = self.xattrs.as_ref().map_or(0, |xattrs| xattrs.as_bytes().len());
+        xattrs + names.chain(replies).map(|bytes| bytes + DETAIL_BYTES).sum::<usize>()
     }
 }
 
@@ -119,7 +123,7 @@ impl Object {
 
     /// Drops all but the lease, the names, the prediction and `lacks_capability`.
     pub fn clear(&mut self) {
-        (self.seen, self.replies, self.data) = (None, Vec::new(), None);
+        (self.seen, self.replies, self.xattrs, self.data) = (None, Vec::new(), None, None);
         self.is_below_mark = false;
     }
 }

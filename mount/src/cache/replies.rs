@@ -8,7 +8,7 @@ use brickfs_common::attr::{Attr, Kind};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, Making};
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_common::leases::{Lease, LeaseKey};
+use brickfs_common::leases::{Lease, LeaseKey, Xattrs};
 use brickfs_common::name::Name;
 use brickfs_common::stripes::is_partial;
 use bytes::Bytes;
@@ -110,7 +110,13 @@ impl Cache {
 
     /// A request has ended, with a server's reply or with a local error. `leases` are the grants that no recall has
     /// overtaken. Returns the lease that covers `reply.attr`.
-    pub fn finish(&mut self, ticket: Ticket, reply: &FopReply, leases: &[Lease]) -> Option<LeaseId> {
+    pub fn finish_with_xattrs(
+        &mut self,
+        ticket: Ticket,
+        reply: &FopReply,
+        leases: &[Lease],
+        xattrs: Vec<(Lease, Xattrs)>,
+    ) -> Option<LeaseId> {
         let grants = leases.iter().map(|(set, key)| (*key, *set)).collect();
         let mut arrival = Arrival { ticket: &ticket, reply, grants, changed: Vec::new() };
         if ticket.fop.is_mutation() {
@@ -124,6 +130,7 @@ impl Cache {
             (fop, Err(_)) if fop.is_mutation() => None,
             _ => self.store(&arrival),
         };
+        xattrs.into_iter().for_each(|(lease, xattrs)| self.store_xattrs(&arrival, lease, xattrs));
         // The object's old names stay only if its new name and link count have been stored beside them.
         if let (Fop::Link { object, .. }, None) = (&ticket.fop, lease) {
             self.objects.remove(object.gfid);
@@ -133,6 +140,11 @@ impl Cache {
             self.directories.remove(gfid);
         }
         lease
+    }
+
+    #[cfg(test)]
+    pub fn finish(&mut self, ticket: Ticket, reply: &FopReply, leases: &[Lease]) -> Option<LeaseId> {
+        self.finish_with_xattrs(ticket, reply, leases, Vec::new())
     }
 
     fn end_change(&mut self, arrival: &mut Arrival<'_>) {
@@ -301,6 +313,15 @@ impl Cache {
             && self.objects.get(gfid).and_then(Object::leased_attr).is_some_and(is_whole)
         {
             self.objects.put_data(gfid, data);
+        }
+    }
+
+    fn store_xattrs(&mut self, arrival: &Arrival<'_>, (set, key): Lease, xattrs: Xattrs) {
+        let LeaseKey::Object(gfid) = key else { return };
+        if arrival.grants.get(&key) == Some(&set) && self.is_certain(arrival, Subject::Object(gfid)) {
+            self.objects.update(gfid, |object| {
+                object.xattrs = object.lease.is_some_and(|lease| lease.set == set).then_some(xattrs);
+            });
         }
     }
 

@@ -406,3 +406,26 @@ fn a_suspend_ends_the_terms_of_all_earlier_requests() {
     mount.renew();
     assert_eq!(mount.exist(["a"]), [Some(true)]);
 }
+
+#[test]
+fn extended_attributes_count_only_under_their_grant_and_until_a_change() {
+    let xattrs = || vec![(lease(2), brickfs_common::leases::Xattrs::default())];
+    let query = Fop::GetXattr { object: object(2), name: "user.a".into() };
+    let set = Fop::SetXattr { object: object(2), name: "user.a".into(), value: Bytes::new(), flags: 0 };
+    let fetch = |mount: &mut Mount, leases: &[Lease], meanwhile: Option<&Fop>| {
+        let ticket = mount.begin(&lookup("c"));
+        meanwhile.into_iter().for_each(|change| mount.call(change, with(file(2)), &[lease(2)]));
+        mount.cache.finish_with_xattrs(ticket, &with(file(2)), leases, xattrs());
+        mount.reply(&query).map(|reply| reply.result)
+    };
+    let mut mount = Mount::strict();
+    assert_eq!(fetch(&mut mount, &[], None), None);
+    assert_eq!(fetch(&mut mount, &[lease(2)], Some(&set)), None);
+    assert_eq!(fetch(&mut mount, &[lease(2)], None), Some(Err(Errno::ENODATA)));
+    mount.call(&set, with(file(2)), &[lease(2)]);
+    assert_eq!(mount.reply(&query), None);
+    assert_eq!(fetch(&mut mount, &[], None), None, "a recall has overtaken the grant");
+    fetch(&mut mount, &[lease(2)], None);
+    mount.recall(lease(2));
+    assert_eq!(mount.reply(&query), None);
+}

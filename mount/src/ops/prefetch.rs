@@ -22,6 +22,8 @@ use std::time::Instant;
 const PAGE_ENTRIES: u32 = 1_024;
 /// The entries of one directory that are fetched or planned with, from all sets together.
 const ENTRIES_MAX: usize = 16_384;
+/// Further entries that a program can earn by its misses. The cache holds about 130,000 objects.
+const EXTRA_ENTRIES_MAX: usize = 81_920;
 
 fn read(object: ObjectRef, size: u64) -> Fop {
     Fop::Read { object, offset: 0, size: size as u32, wants_descriptor: false }
@@ -59,7 +61,7 @@ impl Fs {
             Some(size) => self.prefetch_file(caller, object, size).await,
             None => {
                 _ = join_all(
-                    sets(self.backend.set_count()).map(|set| self.prefetch_pages(caller, (object, set), &entries)),
+                    sets(self.backend.set_count()).map(|set| self.prefetch_pages(caller, (fetch, set), &entries)),
                 )
                 .await
             }
@@ -85,18 +87,20 @@ impl Fs {
     async fn prefetch_pages(
         self: &Arc<Self>,
         caller: Caller,
-        (directory, set): (ObjectRef, SetId),
+        (fetch, set): (Fetch, SetId),
         count: &AtomicUsize,
     ) -> Option<()> {
-        let mut after = 0;
+        let (directory, mut after) = (fetch.object, 0);
+        let route = if fetch.repeats_program { Route::To(Some(set)) } else { Route::Prefetch(set) };
         loop {
             let page = Fop::ReadDir { directory, after, limit: PAGE_ENTRIES, plus: true };
-            let mut request = self.with(|state| state.begin_read(Route::Prefetch(set), caller, page));
+            let mut request = self.with(|state| state.begin_read(route, caller, page));
             let reply = request.subscribe();
             self.submit(*request);
             let Answer::Entries { entries, end } = reply.await.ok()?.reply.result.ok()? else { return None };
             let total = count.fetch_add(entries.len(), Ordering::Relaxed) + entries.len();
-            after = entries.last().filter(|_| !end && total < ENTRIES_MAX)?.cookie;
+            let most = ENTRIES_MAX + self.with(|state| state.planner.extra_entries(directory)).min(EXTRA_ENTRIES_MAX);
+            after = entries.last().filter(|_| !end && total < most)?.cookie;
         }
     }
 

@@ -4,12 +4,13 @@ use super::DRAIN_XATTR;
 use crate::changes::Operation;
 use crate::fs::Fs;
 use crate::kernel::UNKNOWN_ID;
-use crate::tables::xattr_names::{ACCESS_ACL, CAPABILITY};
+use crate::prefetch::Action;
+use crate::tables::xattr_names::{ACCESS_ACL, CAPABILITY, DEFAULT_ACL};
 use brickfs_client::volume::Caller;
 use brickfs_common::acl::mode_of;
 use brickfs_common::attr::{Attr, Kind, SetAttr};
 use brickfs_common::errno::Errno;
-use brickfs_common::fop::Fop;
+use brickfs_common::fop::{Fop, ObjectRef};
 use bytes::Bytes;
 use std::sync::Arc;
 
@@ -32,15 +33,40 @@ impl Fs {
             return Err(Errno::ENODATA);
         }
         self.barrier(caller, Operation::GetXattr(ino, &name)).await?;
-        self.fetch(caller, Fop::GetXattr { object, name }).await?.data()
+        self.query_xattrs(caller, object, Fop::GetXattr { object, name }).await
     }
 
     /// The names of all extended attributes, each followed by a NUL. As on ext4, only root sees those of `trusted`.
     pub async fn list_xattr(self: &Arc<Self>, caller: Caller, ino: u64) -> Result<Bytes, Errno> {
         self.barrier(caller, Operation::ListXattr(ino)).await?;
-        let names = self.fetch(caller, Fop::ListXattr { object: self.object(ino)? }).await?.data()?;
+        let object = self.object(ino)?;
+        let names = self.query_xattrs(caller, object, Fop::ListXattr { object }).await?;
         let each = names.split_inclusive(|byte| *byte == 0);
         Ok(each.filter(|name| caller.uid == 0 || !name.starts_with(b"trusted.")).flatten().copied().collect())
+    }
+
+    /// Answers a query from the cache or sends it. A program that asks about one file usually asks about the next ones too,
+    /// so later lookups and listings bring their extended attributes along.
+    async fn query_xattrs(self: &Arc<Self>, caller: Caller, object: ObjectRef, fop: Fop) -> Result<Bytes, Errno> {
+        let cached = self.consult(None, &fop).await;
+        // The kernel asks for these by itself, and the attributes usually answer that.
+        let announces_more = match &fop {
+            Fop::GetXattr { name, .. } if name == CAPABILITY => false,
+            Fop::GetXattr { name, .. } if name == ACCESS_ACL || name == DEFAULT_ACL => cached.is_none(),
+            _ => true,
+        };
+        if let Some(volume) = self.backend.volume().filter(|_| announces_more) {
+            volume.expect_xattr_queries();
+        }
+        if let Some(found) = cached {
+            return found.data();
+        }
+        // The program's own request goes out before any prefetch.
+        let answered = self.call(caller, fop);
+        if announces_more {
+            self.observe(caller, (Action::Xattrs, object), true);
+        }
+        answered.await?.data()
     }
 
     /// Sets an extended attribute to a value with the flags of setxattr(2), or removes it.

@@ -5,6 +5,7 @@
 //! | A program | The planner fetches | This serves |
 //! |---|---|---|
 //! | misses several names in a directory | its listing, with attributes | git status, rsync, imports |
+//! | misses attributes in a directory that is listed | its listing once more (`details`) | rsync, tar, ls -l |
 //! | scans a directory and then a subdirectory | the listings of the other subdirectories | du, find |
 //! | reads two small files of a listed directory | the other small files, depth first | grep -r, tar |
 //!
@@ -12,6 +13,7 @@
 //! or a subdirectory is scanned too. Within a walk, one miss is enough for each rule.
 
 mod budget;
+mod details;
 mod queue;
 #[cfg(test)]
 mod tests;
@@ -20,6 +22,7 @@ use brickfs_common::attr::Kind;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::Gfid;
 use budget::Budget;
+use details::Details;
 use lru::LruCache;
 use queue::{Limits, Queue, WALK_TIMEOUT};
 use std::num::NonZeroUsize;
@@ -68,7 +71,16 @@ pub struct Fetch {
     pub object: ObjectRef,
     /// The size of a file; `None` for a directory.
     pub size: Option<u64>,
+    /// The program has listed this directory itself. So the servers may treat the fetch as its request, and list a large one.
+    pub repeats_program: bool,
+    is_for_details: bool,
     cost: u64,
+}
+
+impl Fetch {
+    fn new(object: ObjectRef, size: Option<u64>, cost: u64) -> Fetch {
+        Fetch { object, size, repeats_program: false, is_for_details: false, cost }
+    }
 }
 
 /// What a program does.
@@ -80,6 +92,8 @@ pub enum Action {
     List,
     /// Starts to read a small file.
     Read,
+    /// Asks for the extended attributes of an entry.
+    Xattrs,
 }
 
 /// A program's request.
@@ -103,6 +117,8 @@ struct Directory {
     read_misses: u32,
     /// What its listing has taken from the budget, until a program lists it too.
     spent: i64,
+    details: Details,
+    is_listed_by_program: bool,
     is_scanned: bool,
     has_scanned_child: bool,
     is_in_walk: bool,
@@ -143,15 +159,20 @@ impl Planner {
         match access.action {
             Action::Lookup | Action::List => fetches.extend(self.use_directory(access, cached, now)),
             Action::Read => self.use_file(access, cached, now),
+            Action::Xattrs => {}
         }
+        fetches.extend(self.list_for_details(access, now));
         fetches.extend(self.next_fetches(cached, now));
         fetches
     }
 
     /// A fetch has ended; a listing has brought so many entries. Returns what to fetch next.
     pub fn finish(&mut self, fetch: Fetch, entries: usize, cached: &impl CacheView, now: Instant) -> Vec<Fetch> {
-        let Fetch { object, size, cost } = fetch;
-        if size.is_some() {
+        let Fetch { object, size, cost, .. } = fetch;
+        if fetch.is_for_details {
+            self.directory(object, now).details.finish();
+            self.budget.finish(entries, cached.set_count());
+        } else if size.is_some() {
             self.files.finish(object.gfid, cost, cached.has_data(object));
         } else {
             self.listings.finish(object.gfid, cost, cached.is_listed(object));
@@ -168,11 +189,42 @@ impl Planner {
         self.next_fetches(cached, now)
     }
 
+    /// The entries that a directory's listing may fetch beyond the usual number.
+    pub fn extra_entries(&self, directory: ObjectRef) -> usize {
+        self.directories.peek(&directory.gfid).map_or(0, |(directory, _)| directory.details.extra_entries())
+    }
+
+    fn list_for_details(&mut self, access: Access, now: Instant) -> Option<Fetch> {
+        let object = match access.action {
+            Action::List => {
+                self.directory(access.object, now).is_listed_by_program = true;
+                return None;
+            }
+            Action::Lookup if access.is_miss && self.directory(access.object, now).is_listed_by_program => {
+                access.object
+            }
+            Action::Xattrs if access.is_miss => {
+                self.budget.earn(true, 0);
+                access.parent?
+            }
+            _ => return None,
+        };
+        let may_list = self.budget.allows();
+        let directory = self.directory(object, now);
+        let repeats_program = directory.is_listed_by_program;
+        let starts = directory.details.miss(may_list);
+        starts.then(|| Fetch { repeats_program, is_for_details: true, ..self.start_listing(object, 0) })
+    }
+
     fn directory(&mut self, object: ObjectRef, now: Instant) -> &mut Directory {
         let new = || (Directory::default(), now + WALK_TIMEOUT);
         let known = self.directories.get_or_insert_mut(object.gfid, new);
         if now >= known.1 {
-            *known = new();
+            // A program can work in a large directory for longer.
+            let (old, until) = std::mem::replace(known, new());
+            if now < until + WALK_TIMEOUT {
+                (known.0.is_listed_by_program, known.0.details) = (old.is_listed_by_program, old.details);
+            }
         }
         &mut known.0
     }
@@ -215,7 +267,7 @@ impl Planner {
 
     fn start_listing(&mut self, object: ObjectRef, cost: u64) -> Fetch {
         self.budget.start();
-        Fetch { object, size: None, cost }
+        Fetch::new(object, None, cost)
     }
 
     fn join_walk(&mut self, object: ObjectRef, parent: ObjectRef, now: Instant) {
@@ -296,7 +348,7 @@ impl Planner {
             {
                 let cost = size + REQUEST_BYTES;
                 self.files.start(entry.object.gfid, cost, now);
-                fetches.push(Fetch { object: entry.object, size: Some(size), cost });
+                fetches.push(Fetch::new(entry.object, Some(size), cost));
             }
         }
         fetches

@@ -219,3 +219,20 @@ fn one_lookup_in_each_of_many_large_directories_lists_few_of_them() {
     directories.iter().for_each(|entry| run.access(Action::Lookup, entry.object, Some(ROOT)));
     assert!(run.fetched < 40, "{}", run.fetched);
 }
+
+#[test]
+fn misses_in_a_listed_directory_fetch_it_again_but_ever_more_rarely() {
+    let mut run = Run::new(&[], 0, 0);
+    let access = |action| Access { action, object: ROOT, parent: None, is_miss: true };
+    assert!(run.planner.observe(access(Action::List), &run.tree, run.now).is_empty());
+    let mut listed_at = Vec::new();
+    for miss in 1..=2_000 {
+        run.now += WALK_TIMEOUT / 20;
+        let fetches = run.planner.observe(access(Action::Lookup), &run.tree, run.now);
+        for fetch in fetches {
+            listed_at.extend(fetch.repeats_program.then_some(miss));
+            run.planner.finish(fetch, 1, &run.tree, run.now);
+        }
+    }
+    assert_eq!(listed_at, [3, 262, 780, 1_816]);
+}

@@ -136,11 +136,13 @@ impl State {
         let (before, object) = (self.tables.capacity(), self.tables.object(ino));
         let has_lost_writes = self.tables.inodes().has_marks(ino, marks::LOST_WRITES);
         let is_retired = self.is_retired(ino);
+        // The kernel forgets an entry at once that a listing has given it without attributes, and looks it up next.
+        let is_bare = self.tables.inodes().get(ino).is_some_and(|inode| !inode.was_told());
         self.tables.forget(ino, count);
         // The kernel is short of memory, or was told to drop its caches.
         if let Some(object) = object.filter(|_| self.tables.object(ino).is_none()) {
             self.revoke_timeout_of(ino);
-            if !is_retired {
+            if !is_retired && !is_bare {
                 self.tables.cache().forget(object.gfid);
             }
             if has_lost_writes {

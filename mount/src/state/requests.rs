@@ -16,7 +16,7 @@ use brickfs_common::attr::Attr;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, Fop, FopReply, ObjectRef};
 use brickfs_common::ids::SetId;
-use brickfs_common::leases::Lease;
+use brickfs_common::leases::{Lease, Xattrs};
 use brickfs_common::quota::Usage;
 use brickfs_common::writeback::Queued;
 use bytes::Bytes;
@@ -238,8 +238,14 @@ impl State {
     }
 
     /// Takes a reply. Returns the promise of the operation that waits for it, and the stamp of the reply.
-    pub fn finish(&mut self, flight: Flight, reply: &FopReply, leases: &[Lease]) -> Option<(Promise<Answered>, Asked)> {
-        let asked = flight.asked.under(self.tables.cache().finish(flight.cache, reply, leases));
+    pub fn finish(
+        &mut self,
+        flight: Flight,
+        reply: &FopReply,
+        leases: &[Lease],
+        xattrs: Vec<(Lease, Xattrs)>,
+    ) -> Option<(Promise<Answered>, Asked)> {
+        let asked = flight.asked.under(self.tables.cache().finish_with_xattrs(flight.cache, reply, leases, xattrs));
         if flight.outdates_contents {
             self.contents.forget_all(self.now());
         }

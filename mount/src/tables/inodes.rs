@@ -132,10 +132,14 @@ impl Inode {
         nanoseconds(ctime) >= self.told_ctime_ns
     }
 
+    /// Whether the kernel has ever had its attributes.
+    pub fn was_told(&self) -> bool {
+        self.told_ctime_ns != i64::MIN
+    }
+
     /// It is found under a name, and has an access list now or not.
     pub fn found_as(&mut self, name: DentryKey, has_acl: bool) {
-        let was_told = self.told_ctime_ns != i64::MIN;
-        self.has_old_acl = was_told && self.name != name && (self.has_acl || has_acl);
+        self.has_old_acl = self.was_told() && self.name != name && (self.has_acl || has_acl);
     }
 
     /// This mount changes it.

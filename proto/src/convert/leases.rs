@@ -4,13 +4,38 @@ use super::attr::{gfid, set_id, time};
 use crate::v1;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_common::leases::{Cause, FileVersion, Grant, LeaseKey, LeaseRequest, Recall, Report};
+use brickfs_common::leases::{Cause, FileVersion, Grant, LeaseKey, LeaseRequest, Recall, Report, Xattrs};
 use brickfs_common::replicate::position::Position;
 use bytes::Bytes;
+use std::collections::HashMap;
 use std::time::Duration;
 
 /// A byte for the kind, and the gfid.
 const KEY_BYTES: usize = 17;
+
+/// The different lists of extended attributes in one grant. Further objects get none, so that a page stays within a message.
+const XATTR_BYTES_MAX: usize = 256 << 10;
+
+/// The different lists, and the number of each object's list.
+fn pack_xattrs(xattrs: &[Option<Xattrs>]) -> (Vec<Bytes>, Vec<u32>) {
+    let (mut lists, mut known, mut room) = (Vec::new(), HashMap::new(), XATTR_BYTES_MAX);
+    let mut number_of = |list: &Xattrs| {
+        if let Some(number) = known.get(list) {
+            return Some(*number);
+        }
+        room = room.checked_sub(list.as_bytes().len())?;
+        lists.push(Bytes::copy_from_slice(list.as_bytes()));
+        Some(*known.entry(list.clone()).or_insert(lists.len() as u32))
+    };
+    let numbers = xattrs.iter().map(|list| list.as_ref().and_then(&mut number_of).unwrap_or(0)).collect();
+    (lists, numbers)
+}
+
+fn unpack_xattrs(lists: &[Bytes], numbers: &[u32]) -> Result<Vec<Option<Xattrs>>, Errno> {
+    let lists = lists.iter().map(|list| Xattrs::decode(list)).collect::<Result<Vec<_>, _>>()?;
+    let list = |index: u32| lists.get(index as usize).cloned().ok_or(Errno::EINVAL);
+    numbers.iter().map(|number| number.checked_sub(1).map(list).transpose()).collect()
+}
 
 fn pack(keys: &[LeaseKey]) -> Bytes {
     let mut bytes = Vec::with_capacity(keys.len() * KEY_BYTES);
@@ -57,13 +82,16 @@ impl TryFrom<v1::FileVersion> for FileVersion {
 }
 
 impl From<Grant> for v1::LeaseGrant {
-    fn from(Grant { set, last_recall, term, keys, mark }: Grant) -> Self {
+    fn from(Grant { set, last_recall, term, keys, mark, xattrs }: Grant) -> Self {
+        let (xattr_lists, xattr_numbers) = pack_xattrs(&xattrs);
         Self {
             set: set.0.into(),
             last_recall,
             term_ms: term.as_millis() as u32,
             keys: pack(&keys),
             mark: mark.map(Into::into),
+            xattr_lists,
+            xattr_numbers,
         }
     }
 }
@@ -78,6 +106,7 @@ impl TryFrom<v1::LeaseGrant> for Grant {
             term,
             keys: unpack(&wire.keys)?,
             mark: wire.mark.map(Into::into),
+            xattrs: unpack_xattrs(&wire.xattr_lists, &wire.xattr_numbers)?,
         })
     }
 }
@@ -108,7 +137,7 @@ impl TryFrom<v1::LeaseRecall> for Recall {
 }
 
 impl From<LeaseRequest> for v1::LeaseRequest {
-    fn from(LeaseRequest { last_abandoned, report }: LeaseRequest) -> Self {
+    fn from(LeaseRequest { last_abandoned, report, wants_xattrs }: LeaseRequest) -> Self {
         let open = |(id, count): (Gfid, u32)| v1::OpenObject { gfid: Bytes::copy_from_slice(&id.0), home: 0, count };
         let report = report.map(|Report { session, acknowledged, opened, wants_term }| v1::LeaseReport {
             session,
@@ -116,7 +145,7 @@ impl From<LeaseRequest> for v1::LeaseRequest {
             opened: opened.into_iter().map(open).collect(),
             wants_term,
         });
-        Self { last_abandoned, report }
+        Self { last_abandoned, report, wants_xattrs }
     }
 }
 
@@ -127,6 +156,25 @@ impl TryFrom<v1::LeaseRequest> for LeaseRequest {
             let opened: Result<_, Errno> = opened.iter().map(|open| Ok((gfid(&open.gfid)?, open.count))).collect();
             opened.map(|opened| Report { session, acknowledged, opened, wants_term })
         };
-        Ok(LeaseRequest { last_abandoned: wire.last_abandoned, report: wire.report.map(read).transpose()? })
+        let report = wire.report.map(read).transpose()?;
+        Ok(LeaseRequest { last_abandoned: wire.last_abandoned, report, wants_xattrs: wire.wants_xattrs })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn equal_lists_of_extended_attributes_travel_once_and_different_ones_up_to_a_limit() {
+        let list = |number: u32| Xattrs::collect(b"user.a\0", |_| Ok(number.to_le_bytes().repeat(60)));
+        let equal = [list(1), None, list(1), Some(Xattrs::default())];
+        let (lists, numbers) = pack_xattrs(&equal);
+        assert_eq!((lists.len(), unpack_xattrs(&lists, &numbers).unwrap()), (2, equal.to_vec()));
+        assert_eq!(unpack_xattrs(&lists, &[3]), Err(Errno::EINVAL));
+
+        let (lists, numbers) = pack_xattrs(&Vec::from_iter((0..2_000).map(list)));
+        assert!(lists.iter().map(Bytes::len).sum::<usize>() <= XATTR_BYTES_MAX);
+        assert_eq!((numbers[999], numbers[1_999]), (1_000, 0));
     }
 }

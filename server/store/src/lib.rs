@@ -39,7 +39,8 @@ pub mod unreadable;
 pub mod usage;
 pub mod walker;
 mod write;
-pub mod xattrs;
+
+pub use brickfs_common::xattrs;
 
 use brickfs_common::attr::{Attr, Timestamp};
 use brickfs_common::errno::Errno;

@@ -23,6 +23,7 @@ mod kernel_attributes;
 mod kernel_caches;
 mod lease_sessions;
 mod leases_in_rebalances;
+mod listed_xattrs;
 mod lock_queries;
 mod maildir;
 mod malformed_messages;

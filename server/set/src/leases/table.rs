@@ -207,7 +207,7 @@ impl Table {
             }
         }
         holder.until = holder.until.max(Some(to.arrived + term + MARGIN));
-        let grant = Grant { set, last_recall: holder.last_recall, term, keys, mark: None };
+        let grant = Grant { set, last_recall: holder.last_recall, term, keys, mark: None, xattrs: Vec::new() };
         self.make_room(to.client, now);
         Some(grant)
     }

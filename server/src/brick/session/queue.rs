@@ -97,7 +97,10 @@ impl ReplyTo {
             Some(parts) => add_part(&mut parts.lock().unwrap_or_else(PoisonError::into_inner), reply),
         };
         if let Some((reply, room)) = whole {
-            let grants = self.applicant.map(|applicant| applicant.grants(&reply)).unwrap_or_default();
+            let grants = match self.applicant {
+                Some(applicant) => applicant.grants(&reply).await,
+                None => Vec::new(),
+            };
             let headroom = self.gauge.and_then(|gauge| gauge.read(&reply));
             self.replies.send_reply(reply, grants, headroom, room).await.ok();
         }

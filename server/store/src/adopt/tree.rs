@@ -7,8 +7,6 @@ use rustix::io::{Errno, Result};
 
 /// The entries of a directory that are sorted at a time.
 const BATCH_ENTRIES: usize = 1 << 16;
-/// The longest value, and the longest list of names, of extended attributes.
-const XATTR_BYTES_MAX: usize = 1 << 16;
 /// A longer path is shown without its beginning.
 const SHOWN_CHARS_MAX: usize = 300;
 
@@ -68,12 +66,12 @@ impl<'a> Object<'a> {
     }
 
     pub fn xattr_names(&self) -> Result<Vec<Vec<u8>>> {
-        let list = read_growing(|buffer| fs::llistxattr(&self.path[..], buffer))?;
+        let list = fs::read_growing(|buffer| fs::llistxattr(&self.path[..], buffer))?;
         Ok(list.split(|byte| *byte == 0).filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect())
     }
 
     pub fn xattr(&self, name: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        match read_growing(|buffer| fs::lgetxattr(&self.path[..], name.as_ref(), buffer)) {
+        match fs::read_growing(|buffer| fs::lgetxattr(&self.path[..], name.as_ref(), buffer)) {
             Err(Errno::NODATA) => Ok(None),
             value => value.map(Some),
         }
@@ -134,19 +132,5 @@ pub fn one_line(bytes: &[u8]) -> String {
     match text.chars().count().checked_sub(SHOWN_CHARS_MAX) {
         Some(excess) => format!("...{}", text.chars().skip(excess).collect::<String>()),
         None => text,
-    }
-}
-
-/// Tries a small buffer first, because the kernel allocates one of the same size for each call.
-fn read_growing(read: impl Fn(&mut [u8]) -> Result<usize>) -> Result<Vec<u8>> {
-    let attempt = |size: usize| {
-        let mut buffer = vec![0; size];
-        let length = read(&mut buffer)?;
-        buffer.truncate(length);
-        Ok(buffer)
-    };
-    match attempt(512) {
-        Err(Errno::RANGE) => attempt(XATTR_BYTES_MAX),
-        result => result,
     }
 }

@@ -32,7 +32,7 @@ use std::os::fd::OwnedFd;
 pub use whole_files::{
     create_dir, create_dir_all, exists, read, read_dir, read_to_string, remove_file, rename, replace,
 };
-pub use xattrs::{fgetxattr, fremovexattr, getxattrat, lgetxattr, lremovexattr};
+pub use xattrs::{fgetxattr, fremovexattr, getxattrat, lgetxattr, lremovexattr, read_growing};
 
 /// An open file or directory.
 #[derive(Debug)]

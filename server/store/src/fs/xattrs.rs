@@ -4,8 +4,11 @@
 
 use super::errors::on_xattr;
 use super::{File, flistxattr, llistxattr, proc_path, unchecked};
-use rustix::io::Result;
+use rustix::io::{Errno, Result};
 use rustix::path::Arg;
+
+/// The longest value, and the longest list of names.
+const BYTES_MAX: usize = 1 << 16;
 
 pub fn getxattrat(dir: &File, entry: &[u8], name: &str, value: &mut [u8]) -> Result<usize> {
     let list = |names: &mut [u8]| llistxattr(proc_path(dir, entry), names);
@@ -32,4 +35,19 @@ pub fn lremovexattr(path: impl Arg, name: impl Arg) -> Result<()> {
         let list = |names: &mut [u8]| llistxattr(path, names);
         name.into_with_c_str(|name| on_xattr(name, || unchecked::lremovexattr(path, name), list))
     })
+}
+
+/// Reads a value or the list of names. It tries a small buffer first, because the kernel allocates one of the same size for
+/// each call.
+pub fn read_growing(read: impl Fn(&mut [u8]) -> Result<usize>) -> Result<Vec<u8>> {
+    let attempt = |size: usize| {
+        let mut buffer = vec![0; size];
+        let length = read(&mut buffer)?;
+        buffer.truncate(length);
+        Ok(buffer)
+    };
+    match attempt(512) {
+        Err(Errno::RANGE) => attempt(BYTES_MAX),
+        result => result,
+    }
 }

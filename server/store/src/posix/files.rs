@@ -1,6 +1,6 @@
 //! File data on a POSIX brick: an open file is a descriptor.
 
-use super::{PosixStore, XATTR_VALUE_MAX, errno, handle_path, syncing, tracked};
+use super::{PosixStore, errno, handle_path, syncing, tracked};
 use crate::BrickStore as _;
 use crate::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved};
 use crate::fs::{self, File};
@@ -159,17 +159,13 @@ impl FileStore for PosixStore {
 
     fn xattr(&mut self, gfid: &Gfid, name: &[u8]) -> Result<Vec<u8>, Errno> {
         let path = self.object_path(gfid)?;
-        let mut value = vec![0u8; XATTR_VALUE_MAX];
-        let n = fs::lgetxattr(path, name, &mut value[..]).map_err(errno)?;
-        value.truncate(n);
-        Ok(value)
+        fs::read_growing(|value| fs::lgetxattr(&path[..], name, value)).map_err(errno)
     }
 
     fn xattr_names(&mut self, gfid: &Gfid) -> Result<Vec<u8>, Errno> {
         let path = self.object_path(gfid)?;
-        let mut names = vec![0u8; XATTR_VALUE_MAX];
-        let n = fs::llistxattr(path, &mut names[..]).map_err(errno)?;
-        let shown = names[..n]
+        let names = fs::read_growing(|names| fs::llistxattr(&path[..], names)).map_err(errno)?;
+        let shown = names
             .split_inclusive(|b| *b == 0)
             .filter(|name| !name.starts_with(brickfs_common::name::RESERVED_XATTR_PREFIX))
             .filter(|name| !xattrs::is_private(name.strip_suffix(&[0]).unwrap_or(name)))

@@ -8,13 +8,16 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CallHeader, Fop, FopReply, Making, ObjectRef};
 use brickfs_common::ids::{ClientId, Gfid, SetId};
-use brickfs_common::leases::{Grant, Lease, LeaseKey, LeaseRequest, Report, TERM};
+use brickfs_common::leases::{Grant, Lease, LeaseKey, LeaseRequest, Report, TERM, Xattrs};
 use brickfs_common::stripes::is_partial;
 use brickfs_common::versions::{CLUSTER_VERSION_0_3, CLUSTER_VERSION_0_4};
 use brickfs_set::leases::{Application, Recalls, Table, recalls};
 use brickfs_set::replication::status::mark_for_reads;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use tokio::time::Instant;
+
+/// The extended attributes of so many objects are read before other requests have their turn.
+const OBJECTS_AT_ONCE: usize = 64;
 
 /// A running request whose reply may get leases.
 pub struct Applicant {
@@ -24,6 +27,7 @@ pub struct Applicant {
     applied: u64,
     set: SetId,
     fop: Fop,
+    wants_xattrs: bool,
 }
 
 /// Lets a session use leases. Call it once. `None` if the session is over.
@@ -63,6 +67,7 @@ pub fn apply(
         applied: state.applied,
         set,
         fop: fop.clone(),
+        wants_xattrs: request.wants_xattrs && !fop.is_mutation(),
     })
 }
 
@@ -83,12 +88,17 @@ fn delete_spared(state: &mut State) {
     }
 }
 
+fn is_answer(reply: &FopReply) -> bool {
+    matches!(reply.result, Ok(_) | Err(Errno::ENOENT | Errno::ENODATA)) && reply.go_to.is_none()
+}
+
 impl Applicant {
     /// The grants for the request's reply.
-    pub fn grants(self, reply: &FopReply) -> Vec<Grant> {
+    pub async fn grants(self, reply: &FopReply) -> Vec<Grant> {
+        // Boxed, so that it does not enlarge the future of every request.
+        let xattrs = if self.wants_xattrs { Box::pin(self.read_xattrs(reply)).await } else { HashMap::new() };
         let state = &mut *self.volume.lock();
-        let is_answer = matches!(reply.result, Ok(_) | Err(Errno::ENOENT | Errno::ENODATA)) && reply.go_to.is_none();
-        if !is_answer || state.applied != self.applied || !state.options.has_cache_leases {
+        if !is_answer(reply) || state.applied != self.applied || !state.options.has_cache_leases {
             return Vec::new();
         }
         let mut by_set = BTreeMap::from_iter((self.fop == Fop::Renew).then_some((self.set, Vec::new())));
@@ -103,9 +113,32 @@ impl Applicant {
             let mark = mark_for_reads(engine).filter(|_| state.world.cluster_version() >= CLUSTER_VERSION_0_4);
             let grant =
                 state.clients.leases.with(|table| table.grant(self.application, set, keys, term, Instant::now()))?;
-            Some(Grant { mark, ..grant })
+            let keys = if xattrs.is_empty() { &[][..] } else { &grant.keys };
+            let xattrs = keys.iter().map(|key| xattrs.get(&(set, *key)).cloned()).collect();
+            Some(Grant { mark, xattrs, ..grant })
         };
         by_set.into_iter().filter_map(grant).collect()
+    }
+
+    /// The extended attributes of the objects that a reply is about. They are read between the application and the grant,
+    /// so the lease covers them. An object that cannot be read is left out, and the mount's own request gets the error.
+    async fn read_xattrs(&self, reply: &FopReply) -> HashMap<Lease, Xattrs> {
+        let mut objects = if is_answer(reply) { self.objects(&mut self.volume.lock(), reply) } else { Vec::new() };
+        objects.retain(|(_, key)| reply.parent.as_ref().is_none_or(|parent| parent.gfid != key.gfid()));
+        let read = |state: &mut State, (set, key): Lease| {
+            let store = may_grant(state, set).then(|| state.brick(set))??.store();
+            let names = store.xattr_names(&key.gfid()).ok()?;
+            Some(((set, key), Xattrs::collect(&names, |name| store.xattr(&key.gfid(), name))?))
+        };
+        let mut found = HashMap::new();
+        for (turn, some) in objects.chunks(OBJECTS_AT_ONCE).enumerate() {
+            if turn > 0 {
+                tokio::task::yield_now().await;
+            }
+            let state = &mut *self.volume.lock();
+            found.extend(some.iter().filter_map(|lease| read(state, *lease)));
+        }
+        found
     }
 
     fn objects(&self, state: &mut State, reply: &FopReply) -> Vec<Lease> {
