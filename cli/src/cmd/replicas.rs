@@ -52,8 +52,8 @@ pub fn remove(global: &Global, door: &Door, order: &RemoveBrick, replica: u16) -
         global,
         &format!(
             "Volume '{name}' has replica count {replica}; no commit is needed.\nThe removed brick directories keep their \
-             files. Empty them before you use them as bricks again.\nA brick that was down, out of sync or not \
-             recovered was not compared: keep its files until you have checked the volume."
+             files. Empty them before you use them as bricks again.\nIf a brick was down, out of sync or not \
+             recovered, it was not compared: keep its files until you have checked the volume."
         ),
     )
 }
