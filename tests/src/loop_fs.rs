@@ -1,14 +1,17 @@
 //! File systems of their own on loop devices, which can lose power: what was not written to the device is gone.
 
 use crate::at::At as _;
+use crate::file_handles::evict_inodes;
 use crate::run::run;
 use crate::write_cache::WriteCache;
 use crate::{kernel_features, kernel_mounts, loop_device};
-use rustix::fs::StatVfsMountFlags;
+use rustix::fs::{Advice, StatVfsMountFlags};
 use rustix::mount::UnmountFlags;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};
+use std::num::NonZero;
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
@@ -182,6 +185,22 @@ impl LoopFs {
     /// Makes everything durable. Only then does btrfs show the space that was freed.
     pub fn sync(&self) -> anyhow::Result<()> {
         rustix::fs::syncfs(File::open(&self.point).at(&self.point)?).at(&self.point)
+    }
+
+    /// Makes an ext4 drop its unused dentries and the cached blocks of one directory, and nothing else.
+    pub fn evict_directory(&self, directory: &Path) -> anyhow::Result<()> {
+        // A freeze empties the journal, which would keep the blocks in memory.
+        drop(self.freeze()?);
+        evict_inodes(&self.point)?;
+        let meta = fs::metadata(directory).at(directory)?;
+        let mut debugfs = Command::new("debugfs");
+        debugfs.args(["-R", &format!("blocks <{}>", meta.ino()), &self.device]).env("PATH", sbin_path());
+        let device = File::open(&self.device)?;
+        for block in run(&mut debugfs)?.ok()?.split_whitespace() {
+            let offset = block.parse::<u64>()? * meta.blksize();
+            rustix::fs::fadvise(&device, offset, NonZero::new(meta.blksize()), Advice::DontNeed)?;
+        }
+        Ok(())
     }
 
     /// Takes every free block, as another program would. Returns the file that holds them.

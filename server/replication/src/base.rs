@@ -84,6 +84,8 @@ pub struct Base {
     pub has_failed: bool,
     /// `None` before cluster version 8, when heals compare nothing and list whole bricks at once.
     pub heal_limits: Option<Limits>,
+    /// `None` before cluster version 10, when the primary sends every effect directly.
+    pub forwarding: Option<super::forwarding::Limits>,
     /// How far the full heal of this brick has come.
     pub checkpoint: Option<Box<Checkpoint>>,
     /// What is to be done.

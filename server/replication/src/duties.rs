@@ -16,14 +16,13 @@ use super::base::{Admission, Base};
 use super::catch_up::HealStep;
 use super::conflict;
 use super::key::Key;
-use super::message::{Action, Message, Ordered, ToMember};
+use super::message::{Action, Message, ToMember};
 use super::position::Position;
 use super::primary::{Primary, may_have_joined, others};
 use super::stream::{MemberStream, RESEND_MS, Stage};
 use brickfs_common::ids::BrickId;
 use brickfs_common::membership::set::{LeaveReason, Standing};
 use brickfs_common::membership::transition::SetChange;
-use std::sync::Arc;
 
 /// The first pause of a slow or failed member before it may catch up again, doubled each time up to the last.
 const PAUSE_MS: u64 = 10_000;
@@ -69,13 +68,8 @@ impl Primary {
         now_ms: u64,
     ) {
         let acked = (stream.stage == Stage::Equal).then(|| base.acked());
-        for (mut effect, is_dropped) in stream.to_send(now_ms) {
-            // What has left the window is here, or was when the stream began, or is healed.
-            if effect.after.iter().any(|before| self.window.get(*before).is_none()) {
-                let after = effect.after.iter().copied().filter(|before| self.window.get(*before).is_some());
-                effect = Arc::new(Ordered { after: after.collect(), ..Ordered::clone(&effect) });
-            }
-            let apply = ToMember::Apply { effect, is_dropped, acked };
+        for (effect, is_dropped) in stream.to_send(now_ms) {
+            let apply = ToMember::Apply { effect: self.window.to_send(effect), is_dropped, acked };
             base.send(brick, Message::ToMember(stream.id, apply));
         }
         if stream.stage == Stage::Healing {
@@ -155,6 +149,7 @@ impl Primary {
             base.out.push(Action::Send { to: *brick, message });
         }
         self.mind_flushes(base, now_ms);
+        self.watch_chain(base, now_ms);
         self.ask_removals(base, now_ms);
         self.ask_returns(base, now_ms);
         self.shed(base, now_ms);
@@ -196,7 +191,7 @@ impl Primary {
         }
     }
 
-    fn late_ms(&self, brick: BrickId, now_ms: u64) -> u64 {
+    pub(super) fn late_ms(&self, brick: BrickId, now_ms: u64) -> u64 {
         self.late_flushes.late_ms(brick, now_ms).max(self.late_syncs.late_ms(brick, now_ms))
     }
 
@@ -216,6 +211,8 @@ impl Primary {
                 || self.late_ms(*brick, now_ms) > base.options.slow_ms
                 || (base.map.in_sync.contains(brick)
                     && self.window.unacked().any(|e| keeps(e.since_ms) && stream.is_dirty(&e.effect.keys)));
+            // Another backup may have caused the delay.
+            let is_slow = is_slow && !stream.expected.is_recent(now_ms, base.options.slow_ms);
             let reason = if stream.lacks_something && may_lose(brick) {
                 LeaveReason::Differs
             } else if stream.has_failed {

@@ -21,6 +21,7 @@ pub mod change_index;
 pub mod compare;
 pub mod conflict;
 mod duties;
+pub mod forwarding;
 pub mod full_heal;
 mod gathering;
 pub mod heal;

@@ -19,6 +19,7 @@ use super::adopt::Adopting;
 use super::base::{Admission, Base};
 use super::conflict;
 use super::duties::ask_listing;
+use super::forwarding::Chain;
 use super::full_heal::Side;
 use super::key::{Key, KeySet};
 use super::late_flushes::LateFlushes;
@@ -91,6 +92,7 @@ pub struct Primary {
     pub(super) wanted: Wanted,
     /// What a compare has found to differ, of members that are to be healed of it.
     pub(super) differing: BTreeMap<BrickId, KeySet>,
+    pub(super) chain: Chain,
 }
 
 impl Primary {
@@ -120,6 +122,7 @@ impl Primary {
             effects: 0,
             wanted: Wanted::default(),
             differing: BTreeMap::new(),
+            chain: Chain::default(),
         };
         Primary::load(base);
         primary.begin_streams(base, now_ms);
@@ -247,6 +250,7 @@ impl Primary {
         }
         self.hold(effect.keys.iter().chain(&waits.looked_at).cloned().collect(), waits, reply, Some(effect.position));
         self.window.insert(effect.clone(), now_ms, owed_by);
+        self.forward(base, effect, now_ms);
         self.go_on(base, now_ms);
     }
 
@@ -290,6 +294,7 @@ impl Primary {
                     MemberOutcome::Done => {
                         stream.answered(position, now_ms);
                         self.window.answered(from, position);
+                        self.chain.note_answer(from, position, now_ms);
                     }
                     MemberOutcome::Refused(conflict::VETO) => {
                         stream.vetoed.extend(stream.owed.contains_key(&position).then_some(position));

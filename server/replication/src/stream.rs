@@ -10,6 +10,7 @@
 //! ```
 
 use super::catch_up::{HealPlan, HealStep};
+use super::forwarding::Expected;
 use super::healing::Healing;
 use super::key::{Key, KeySet};
 use super::message::{Ordered, Stream};
@@ -87,7 +88,7 @@ pub struct Owed {
     pub effect: Arc<Ordered>,
     /// It goes into the log only.
     pub is_dropped: bool,
-    /// When it was sent last; `None`: never.
+    /// When it was last sent directly to this member, if ever.
     pub sent_ms: Option<u64>,
 }
 
@@ -122,6 +123,8 @@ pub struct MemberStream {
     pub owed: BTreeMap<Position, Owed>,
     /// Those that were not sent yet.
     unsent: BTreeSet<Position>,
+    /// Those that another backup is to forward.
+    pub(super) expected: Expected,
     /// When the last effect was answered, and when the newest of those that were answered was sent.
     answered: (u64, u64),
     /// When effects were looked for that were lost.
@@ -181,6 +184,7 @@ impl MemberStream {
             unlisted: (None, None),
             owed: BTreeMap::new(),
             unsent: BTreeSet::new(),
+            expected: Expected::default(),
             answered: (now_ms, 0),
             looked_ms: 0,
             heals: BTreeMap::new(),
@@ -237,9 +241,18 @@ impl MemberStream {
         self.owed.insert(effect.position, Owed { effect, is_dropped, sent_ms: None });
     }
 
+    /// The caller sends an owed effect itself, directly at this time or else through another backup. Returns the effect.
+    pub(super) fn note_sent(&mut self, position: Position, sent_ms: Option<u64>) -> Option<Arc<Ordered>> {
+        self.unsent.remove(&position);
+        let owed = self.owed.get_mut(&position)?;
+        owed.sent_ms = sent_ms;
+        Some(owed.effect.clone())
+    }
+
     /// It has answered an effect.
     pub fn answered(&mut self, position: Position, now_ms: u64) {
         self.unsent.remove(&position);
+        self.expected.note_answer(position, now_ms);
         self.vetoed.remove(&position);
         self.in_flight.remove(position);
         let sent_ms = self.owed.remove(&position).and_then(|owed| owed.sent_ms);

@@ -156,6 +156,20 @@ impl Window {
         self.entries.get(&position)
     }
 
+    /// An effect as a member gets it. Predecessors that have left the window are on that member, or are healed there.
+    pub fn to_send(&self, effect: Arc<Ordered>) -> Arc<Ordered> {
+        if effect.after.iter().all(|before| self.entries.contains_key(before)) {
+            return effect;
+        }
+        let after = effect.after.iter().copied().filter(|before| self.entries.contains_key(before));
+        Arc::new(Ordered { after: after.collect(), ..Ordered::clone(&effect) })
+    }
+
+    /// The size of all effects.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// All positions.
     pub fn positions(&self) -> BTreeSet<Position> {
         self.entries.keys().copied().collect()

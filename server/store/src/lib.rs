@@ -150,6 +150,8 @@ pub trait BrickStore: FileStore + HealStore + BrickCondition + usage::UsageStore
     fn space(&self) -> Result<Space, Errno>;
     /// Work that reads metadata into memory, and has to run outside all locks. `None` if it seems to be there already.
     fn prefetcher(&mut self, wanted: Metadata<'_>) -> Option<Box<dyn FnOnce() + Send>>;
+    /// The same for the names of a directory that is too small for `large_dir_reader`. `None` if its inode holds them.
+    fn listing_prefetcher(&mut self, gfid: &Gfid) -> Option<Box<dyn FnOnce() + Send>>;
 
     /// Whether the disk takes and keeps anything at all; may sleep. Asked when it has failed something.
     fn check_disk(&self) -> Result<(), Errno> {

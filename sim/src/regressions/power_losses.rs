@@ -67,7 +67,8 @@ fn homes_stop_counting_subdirectories_that_were_lost_with_a_whole_copy() {
 fn the_recovery_scan_runs_although_the_primary_died_between_the_heal_and_its_lease() {
     play(separate_sets(), |stage| {
         let dir = count_subdirectory(stage);
-        let effects = stage.hold(body!(Replica(SetId(0), Message::ToMember(_, ToMember::Apply { .. }))));
+        let effects =
+            stage.hold(body!(Replica(SetId(0), Message::ToMember(_, ToMember::Apply { .. }) | Message::Forwarded(_))));
         blackout(stage, [Kept::Nothing; 2]);
         until_healed(stage);
         assert_eq!(stage.hits(effects), 0, "the primary has not begun to serve");

@@ -53,7 +53,8 @@ fn a_lone_replica_serves_its_synced_writes_but_keeps_a_piece_in_doubt_for_the_ab
 fn a_bad_sector_below_a_write_that_has_to_be_resent_does_not_stop_the_set() {
     play(checksummed(2), |stage| {
         let file = make_file(stage);
-        let effects = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Apply { .. }))));
+        let effects =
+            stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Apply { .. }) | Message::Forwarded(_))));
         // The last write before a crash is not resent.
         _ = [0, 8192].map(|offset| start_waiting(stage, write(file, offset, &[9; 4096])).abandon());
         stage.kill(0);

@@ -21,7 +21,8 @@ fn crash_during_late_writes(stage: &Stage, mount: &Mount, calls: usize) -> (Obje
         it.from == Host::Node(0)
             && matches!(
                 it.body,
-                Body::Reply(Fop::Write { .. }, _) | Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. }))
+                Body::Reply(Fop::Write { .. }, _)
+                    | Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. }) | Message::Forwarded(_))
             )
     });
     stage.crash_after(0, calls);

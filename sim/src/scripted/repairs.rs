@@ -288,7 +288,10 @@ fn damage_beside_a_resent_write_is_repaired_from_its_receiver() {
 fn lose_effects(stage: &Stage, node: usize) -> Rule {
     stage.lose(move |message| {
         message.to == Host::Node(node)
-            && matches!(message.body, Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. })))
+            && matches!(
+                message.body,
+                Body::Replica(_, Message::ToMember(_, ToMember::Apply { .. }) | Message::Forwarded(_))
+            )
     })
 }
 

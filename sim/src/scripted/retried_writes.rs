@@ -100,7 +100,7 @@ fn a_retry_runs_again_if_the_other_client_wrote_other_bytes() {
 /// Client 1 writes to a piece, and both nodes die before node 1 has the write. The client is cut off.
 fn crash_during_write(stage: &Stage) -> (ObjectRef, Op) {
     let file = make_file(stage);
-    let effects = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Apply { .. }))));
+    let effects = stage.lose(body!(Replica(_, Message::ToMember(_, ToMember::Apply { .. }) | Message::Forwarded(_))));
     let first = stage.begin(1, write_sync(file, 0, b"new"));
     stage.until_caught(effects);
     // The last write before a crash has no stored result.

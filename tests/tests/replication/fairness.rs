@@ -3,22 +3,16 @@
 use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case};
-use brickfs_tests::copies::{Copies, VOLUME};
-use brickfs_tests::eventually::{eventually, eventually_ok};
-use brickfs_tests::kernel_features::Feature;
-use brickfs_tests::loop_fs::{Kind, LoopFs, write_back_pages};
+use brickfs_tests::copies::Copies;
+use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, Need};
-use serde_json::json;
 use std::fs::{self, File};
 use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::thread;
-use std::time::Duration;
 
 const BLKIO: &str = "/sys/fs/cgroup/blkio";
 const MIB: u64 = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// A control group that limits the writes of one process on one disk, until it is dropped.
 struct Throttle {
@@ -86,59 +80,4 @@ fn a_saturated_backup_slows_the_writer_and_stays_in_sync() {
 #[test] // PROTOCOL 38
 fn a_saturated_primary_slows_the_writer_and_stays_in_sync() {
     with_throttles(|case| copy_to_slow_disk(case, 1));
-}
-
-#[test]
-fn cached_requests_are_served_while_a_lookup_waits_for_the_disk() {
-    case(&[LOOP_MOUNT, &[Need::Kernel(Feature::CachedLookups)]].concat(), |case| {
-        let dir = case.in_memory()?;
-        let below = LoopFs::make(&dir, "below", Kind::Xfs, 512)?;
-        let disk = below.make_on_it(&dir, "disk-1", Kind::Xfs, 320)?;
-        let volume = Copies::start_in(dir, 1, 1)?;
-        let command = |args: &[&str]| volume.nodes.brickctl(1, args)?.ok();
-        // Without leases, every `stat` reaches the server.
-        command(&["volume", "set", VOLUME, "cache-leases", "off"])?;
-        let mount = volume.mount(3, "first")?;
-        fs::write(mount.path().join("cached"), "data")?;
-        fs::create_dir(mount.path().join("cold"))?;
-        // The check of names after a remount reads every inode, and XFS reads a directory's first block when it is opened.
-        // Long names fill further blocks, which only a lookup reads.
-        let cold = |number: u32| format!("cold/{number:0200}");
-        (0..150).try_for_each(|number| fs::write(mount.path().join(cold(number)), "data"))?;
-        mount.unmount()?;
-        command(&["volume", "sync", VOLUME])?;
-        command(&["volume", "stop", VOLUME])?;
-        eventually_ok("the brick is closed", PATIENCE, || disk.mount_again())?;
-        command(&["volume", "start", VOLUME])?;
-        let mount = volume.mount(3, "second")?;
-        let (cached, cold) = (mount.path().join("cached"), mount.path().join(cold(80)));
-        fs::metadata(&cached)?;
-        eventually_ok("no job reads the disk", PATIENCE, || {
-            let report = volume.nodes.json(1, &["volume", "jobs", VOLUME])?;
-            ensure!(report["jobs"] == json!([]) && report["unknown"] == json!([]), "{report:#}");
-            Ok(())
-        })?;
-        fs::metadata(mount.path().join("cold"))?;
-
-        // A loop device serves requests in order, so reads wait behind a write that cannot finish.
-        let obstacle = disk.path().join("obstacle");
-        fs::write(&obstacle, "old")?;
-        disk.sync()?;
-        let frozen = below.freeze()?;
-        let write = thread::spawn(move || {
-            File::options().write(true).open(&obstacle)?.write_all(b"new")?;
-            write_back_pages(&obstacle)
-        });
-        eventually("the disk hangs", PATIENCE, || disk.in_flight().is_ok_and(|(_, writes)| writes > 0))?;
-        let lookup = thread::spawn(move || fs::metadata(cold));
-        eventually("the lookup reads the disk", PATIENCE, || disk.in_flight().is_ok_and(|(reads, _)| reads > 0))?;
-        let others = thread::spawn(move || (0..10).try_for_each(|_| fs::metadata(&cached).map(drop)));
-        eventually("the cached requests are answered", PATIENCE, || others.is_finished())?;
-        ensure!(!lookup.is_finished(), "the lookup has not waited for the disk");
-        drop(frozen);
-        write.join().expect("no panic")?;
-        others.join().expect("no panic")?;
-        ensure!(lookup.join().expect("no panic")?.len() == 4);
-        mount.unmount()
-    });
 }

@@ -12,6 +12,7 @@
 //! `RENEW_MS`, unless it is a backup that is calm (`rest`).
 
 mod announcements;
+mod chain;
 mod heals;
 mod reads;
 mod rest;
@@ -101,6 +102,7 @@ impl Member {
             options,
             has_failed: false,
             heal_limits: None,
+            forwarding: None,
             checkpoint: None,
             out: Vec::new(),
         };
@@ -290,6 +292,7 @@ impl Member {
             // Repairs and pacing are the driver's too.
             Message::Damaged(_) | Message::Differed | Message::Pace(_) => (),
             Message::ToMember(stream, message) => self.backup.on_message(&mut self.base, from, stream, message),
+            Message::Forwarded(forwarded) => self.take_forwarded(forwarded),
             Message::ToPrimary(stream, message) => {
                 if let Some(primary) = &mut self.primary {
                     primary.on_message(&mut self.base, now_ms, from, stream, message);
@@ -519,7 +522,9 @@ impl Member {
     /// Asks the others in sync what they have of these keys at this place of the order; who was asked. What is here of
     /// them is to be read before anything else is decided. The answers are `Action::Compared`. `None`: not now.
     pub fn compare(&mut self, number: u64, keys: &[Key], topic: &Topic) -> Option<Vec<BrickId>> {
-        self.primary.as_ref()?.compare(&mut self.base, number, keys, topic)
+        let primary = self.primary.as_mut()?;
+        primary.prepare_query(&mut self.base, keys);
+        primary.compare(&mut self.base, number, keys, topic)
     }
 
     /// What these others have of a file is right, and what is here is not: one of them is to lead. False: none can, or this

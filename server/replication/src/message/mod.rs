@@ -2,6 +2,7 @@
 
 mod action;
 
+use super::forwarding::Forwarded;
 use super::full_heal::{Checkpoint, Page, PageRequest};
 use super::key::Key;
 use super::pace::Pace;
@@ -400,4 +401,6 @@ pub enum Message {
         /// The mark.
         mark: Position,
     },
+    /// Bulk data, from the primary or from another backup.
+    Forwarded(Forwarded),
 }

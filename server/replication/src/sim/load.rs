@@ -3,6 +3,7 @@
 use super::decide::{Answer, Op};
 use super::disk::{Files, Kept, Synced};
 use super::store::{Content, Fx, OpId};
+use crate::forwarding::Limits;
 use crate::message::{Flusher, Message, Request};
 use crate::position::Position;
 use brickfs_common::ids::{BrickId, ClientId};
@@ -30,8 +31,15 @@ impl Loads {
         Bytes::copy_from_slice(&(loads.len() as u64 - 1).to_le_bytes())
     }
 
+    /// The same, as large as bulk data.
+    pub fn put_bulk(&self, load: Load) -> Bytes {
+        let mut bytes = self.put(load).to_vec();
+        bytes.resize(Limits::SMALL.effect_bytes, 0);
+        bytes.into()
+    }
+
     pub fn get(&self, bytes: &[u8]) -> Rc<Load> {
-        let number = u64::from_le_bytes(bytes.try_into().expect("eight bytes"));
+        let number = u64::from_le_bytes(*bytes.first_chunk().expect("eight bytes"));
         self.0.borrow()[number as usize].clone()
     }
 }

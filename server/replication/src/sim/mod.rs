@@ -25,7 +25,7 @@ mod world;
 
 use brickfs_common::sim::{Simulation, step_until};
 use sabotage::{ALL, Sabotage};
-use world::World;
+use world::{ChainFaults, World};
 
 /// Seeds of a normal run.
 const SEEDS: u64 = 300;
@@ -47,6 +47,7 @@ struct Ended {
     replaced: usize,
     put_back: usize,
     resumed: usize,
+    chains: ChainFaults,
     /// No member of the last in_sync lives: the set waits, as it must (R4).
     waits: bool,
 }
@@ -91,6 +92,7 @@ fn history(seed: u64, sabotage: Sabotage, traces: bool) -> Result<Ended, String>
         replaced: usize::from(world.has_replaced()),
         put_back: world.put_back_count,
         resumed: world.nodes.iter().map(|node| node.resumed_count).sum(),
+        chains: world.chains,
         waits,
     })
 }
@@ -120,6 +122,10 @@ fn no_history_breaks_a_rule() {
         sum.replaced += ended.replaced;
         sum.resumed += ended.resumed;
         sum.put_back += ended.put_back;
+        sum.chains.delivered += ended.chains.delivered;
+        sum.chains.lost += ended.chains.lost;
+        sum.chains.late += ended.chains.late;
+        sum.chains.killed += ended.chains.killed;
     }
     println!(
         "{seeds} seeds: {} operations answered, {} epochs, {} losses of all power, {} compares, {} bricks replaced, {} older \
@@ -127,6 +133,13 @@ fn no_history_breaks_a_rule() {
         sum.answered, sum.epochs, sum.losses, sum.compared, sum.replaced, sum.put_back, sum.recovery_ms
     );
     assert!(seeds < 100 || sum.resumed as u64 > seeds / 50, "only {} full heals were resumed", sum.resumed);
+    let ChainFaults { delivered, lost, late, killed } = sum.chains;
+    println!("{:?}", sum.chains);
+    assert!(
+        seeds < 100 || delivered as u64 > seeds && lost.min(late).min(killed) as u64 > seeds / 20,
+        "{:?}",
+        sum.chains
+    );
     assert!(waiting <= 2 + seeds / 50, "too many sets wait for the dead to show anything");
     assert!(sum.compared as u64 > seeds * 10, "members were hardly compared");
     assert!(sum.answered as u64 > seeds * 60 && sum.epochs > seeds * 5, "the weather was too bad or too good");

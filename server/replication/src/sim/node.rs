@@ -64,6 +64,8 @@ pub struct Node {
     sabotage: Sabotage,
     /// The cluster is at version 8.
     has_offers: bool,
+    /// The cluster is at version 10.
+    forwards: bool,
     /// What each stream's listing has read ahead, with its round and whether it is of names.
     pub(super) listings: BTreeMap<(Stream, u64, bool), BTreeSet<Cursor>>,
     pub resumed_count: usize,
@@ -89,6 +91,7 @@ impl Node {
             broken: None,
             sabotage,
             has_offers: sabotage == Sabotage::None && !seed.is_multiple_of(7),
+            forwards: sabotage == Sabotage::ForgetsTheLastReplica || sabotage == Sabotage::None && seed % 7 > 1,
             listings: BTreeMap::new(),
             resumed_count: 0,
         }
@@ -134,6 +137,9 @@ impl Node {
         member.restore_checkpoint(self.disk.files.checkpoint.clone().filter(|_| !self.disk.lost_power));
         if self.has_offers {
             member.enable_offers(Limits::SMALL);
+        }
+        if self.forwards {
+            member.enable_forwarding(crate::forwarding::Limits::SMALL);
         }
         self.work(now_ms);
     }
@@ -284,7 +290,9 @@ impl Node {
         let (request, op) = (call.request(), call.op_id());
         let mut effect = member.order(fx.keys(), &fx.stands_on(), Some(request), Bytes::new());
         let kept = Kept { position: effect.position, answer: answer.clone() };
-        effect.payload = self.loads.put(Load::Fx(fx.clone(), op, kept.clone())).into();
+        let (load, is_bulk) =
+            (Load::Fx(fx.clone(), op, kept.clone()), matches!(fx, Fx::Write { .. } | Fx::Append { .. }));
+        effect.payload = if is_bulk { self.loads.put_bulk(load) } else { self.loads.put(load) }.into();
         self.replies.insert(reply, (call, answer));
         if let Err(what) = self.disk.apply(&effect, &fx, op, Did::Applied) {
             self.broken = Some(what);
@@ -317,8 +325,8 @@ impl Node {
         let Some(member) = &mut self.member else { return };
         match action {
             Action::Send { to, message } => {
-                if let Some(forged) = self.sabotage.outgoing(member, to, &message) {
-                    member.on_message(now_ms, to, forged);
+                if let Some((from, forged)) = self.sabotage.outgoing(member, to, &message) {
+                    member.on_message(now_ms, from, forged);
                 }
                 self.out.push(Out::Peer(to, message));
             }

@@ -52,10 +52,12 @@ pub enum Sabotage {
     BelievesOlderCopies,
     /// PROTOCOL 35: only the primary syncs, the others say that they have.
     SyncsAlone,
+    /// R1: a reply does not wait for the last backup of a chain.
+    ForgetsTheLastReplica,
 }
 
 /// Each mistake, with a seed near which it is found: the search begins there.
-pub const ALL: [(Sabotage, u64); 19] = [
+pub const ALL: [(Sabotage, u64); 20] = [
     (Sabotage::AcksWhatItSends, 0),
     (Sabotage::TakesLowerEpochs, 66),
     (Sabotage::RemovesBeforeTheCommit, 0),
@@ -75,6 +77,7 @@ pub const ALL: [(Sabotage, u64); 19] = [
     (Sabotage::AppliesAsTheyCome, 0),
     (Sabotage::BelievesOlderCopies, 0),
     (Sabotage::SyncsAlone, 857),
+    (Sabotage::ForgetsTheLastReplica, 0),
 ];
 
 impl Sabotage {
@@ -141,16 +144,22 @@ impl Sabotage {
     }
 
     /// What the machine is told in the name of a member that it sends to.
-    pub fn outgoing(self, member: &Member, to: BrickId, message: &Message) -> Option<Message> {
-        let Message::ToMember(stream, ToMember::Apply { effect, .. }) = message else { return None };
+    pub fn outgoing(self, member: &Member, to: BrickId, message: &Message) -> Option<(BrickId, Message)> {
         let is_in_sync = member.map().in_sync.contains(&to);
-        let is_forged = match self {
-            Sabotage::AcksWhatItSends => is_in_sync,
-            Sabotage::ForgetsTheJoiner => !is_in_sync,
-            _ => false,
+        let ((from, stream), effect) = match (self, message) {
+            (Sabotage::AcksWhatItSends, Message::ToMember(stream, ToMember::Apply { effect, .. })) if is_in_sync => {
+                ((to, *stream), effect)
+            }
+            (Sabotage::ForgetsTheJoiner, Message::ToMember(stream, ToMember::Apply { effect, .. })) if !is_in_sync => {
+                ((to, *stream), effect)
+            }
+            (Sabotage::ForgetsTheLastReplica, Message::Forwarded(forwarded)) => {
+                (*forwarded.onward.last()?, &forwarded.effect)
+            }
+            _ => return None,
         };
         let answered = ToPrimary::Answered { position: effect.position, outcome: MemberOutcome::Done, free: None };
-        is_forged.then_some(Message::ToPrimary(*stream, answered))
+        Some((from, Message::ToPrimary(stream, answered)))
     }
 
     pub fn forge_grants(self, member: &mut Member, now_ms: u64) {

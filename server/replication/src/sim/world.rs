@@ -48,6 +48,17 @@ pub(super) enum Event {
     Fault,
 }
 
+/// What has happened to the effects that backups forward.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ChainFaults {
+    pub delivered: usize,
+    pub lost: usize,
+    /// They were late enough for later effects to overtake them.
+    pub late: usize,
+    /// The backup died with the effect in its hands.
+    pub killed: usize,
+}
+
 pub struct World {
     pub now_ms: u64,
     pub(super) rng: Rng,
@@ -70,6 +81,7 @@ pub struct World {
     /// Copies of bricks that somebody has made.
     pub(super) copies: Vec<Option<Disk>>,
     pub put_back_count: usize,
+    pub chains: ChainFaults,
     pub(super) may_begin: bool,
     pub broken: Option<String>,
     traces: bool,
@@ -83,6 +95,10 @@ fn set_of(members: u64, seed: u64) -> SetMap {
         _ => None,
     };
     SetMap { least, ..new_set(members) }
+}
+
+fn is_from_backup(from: usize, message: &Message) -> bool {
+    matches!(message, Message::Forwarded(forwarded) if forwarded.primary != brick_of(from))
 }
 
 impl World {
@@ -128,6 +144,7 @@ impl World {
             is_lost: false,
             copies: (0..count).map(|_| None).collect(),
             put_back_count: 0,
+            chains: ChainFaults::default(),
             may_begin: true,
             broken: None,
             traces,
@@ -184,12 +201,7 @@ impl World {
             return;
         }
         match event {
-            Event::Peer { from, to, message } => {
-                let now_ms = self.local_ms(to);
-                self.trace(|| format!("{from} -> {to}: {message:?}"));
-                self.nodes[to].on_message(now_ms, brick_of(from), message);
-                self.send_of(to);
-            }
+            Event::Peer { from, to, message } => self.deliver(from, to, message),
             Event::Map { to, index, map } => {
                 let now_ms = self.local_ms(to);
                 self.nodes[to].on_map(now_ms, index, &map);
@@ -245,6 +257,24 @@ impl World {
             Event::ManagerBack => self.manager.is_away = false,
             Event::Fault => self.fault(),
         }
+    }
+
+    fn deliver(&mut self, from: usize, to: usize, message: Message) {
+        let now_ms = self.local_ms(to);
+        self.trace(|| format!("{from} -> {to}: {message:?}"));
+        self.chains.delivered += usize::from(is_from_backup(from, &message));
+        let is_to_pass_on = matches!(&message, Message::Forwarded(forwarded) if !forwarded.onward.is_empty());
+        self.nodes[to].on_message(now_ms, brick_of(from), message);
+        if is_to_pass_on && self.is_stormy && self.nodes[to].member.is_some() && self.rng.is_one_in(40) {
+            // Its answer may have left, but the effect has not.
+            self.nodes[to].out.retain(|out| !matches!(out, Out::Peer(_, Message::Forwarded(_))));
+            self.send_of(to);
+            self.crash(to);
+            let back = self.rng.between(50, 4000);
+            self.after(back, Event::Restart(to));
+            self.chains.killed += 1;
+        }
+        self.send_of(to);
     }
 
     fn tick(&mut self, i: usize) {
@@ -389,7 +419,9 @@ impl World {
     /// Late, lost or twice.
     fn send(&mut self, from: usize, to: usize, event: Event) {
         let [lost_one_in, late_one_in, twice_one_in] = self.odds;
+        let is_forwarded = matches!(&event, Event::Peer { message, .. } if is_from_backup(from, message));
         if self.cut.contains(&(from, to)) || (self.is_stormy && self.rng.is_one_in(lost_one_in)) {
+            self.chains.lost += usize::from(is_forwarded);
             return;
         }
         let mut copies = vec![event];
@@ -401,6 +433,7 @@ impl World {
         }
         for event in copies {
             let is_late = self.is_stormy && self.rng.is_one_in(late_one_in);
+            self.chains.late += usize::from(is_forwarded && is_late);
             let delay_ms = match (&event, is_late) {
                 (Event::Ask { .. }, true) => self.rng.between(100, 6000),
                 (_, true) => self.rng.between(50, 3000),

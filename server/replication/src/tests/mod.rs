@@ -1,5 +1,6 @@
 //! Members with a driver that does everything at once, without a store: what they decide and say.
 
+mod forwarding;
 mod long_heals;
 mod partly_healed;
 mod rest;

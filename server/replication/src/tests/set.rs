@@ -49,6 +49,10 @@ pub struct Set {
     pub members: BTreeMap<BrickId, Member>,
     pub logs: BTreeMap<BrickId, BTreeMap<Position, Ordered>>,
     pub silent: BTreeSet<BrickId>,
+    /// Messages from the first to the second are lost.
+    pub cut: BTreeSet<(BrickId, BrickId)>,
+    /// The sender and the receiver of each effect that has arrived.
+    pub carried: Vec<(BrickId, BrickId)>,
     pub refuses: Option<BrickId>,
     pub hangs: Option<BrickId>,
     pub holds_flushes: bool,
@@ -76,6 +80,8 @@ impl Set {
             logs: map.members.iter().map(|member| (member.brick, BTreeMap::new())).collect(),
             map,
             silent: BTreeSet::new(),
+            cut: BTreeSet::new(),
+            carried: Vec::new(),
             refuses: None,
             hangs: None,
             holds_flushes: false,
@@ -126,9 +132,13 @@ impl Set {
 
     /// Decides an effect on the primary.
     pub fn write(&mut self, id: u8, reply: u64) {
+        self.write_bytes(id, 0, reply);
+    }
+
+    pub fn write_bytes(&mut self, id: u8, count: usize, reply: u64) {
         let now_ms = self.now_ms;
         let primary = self.map.primary;
-        let effect = self.member(primary).order(vec![key(id)], &[], None, Bytes::new());
+        let effect = self.member(primary).order(vec![key(id)], &[], None, vec![0; count].into());
         self.logs.get_mut(&primary).unwrap().insert(effect.position, effect.clone());
         self.member(primary).commit(now_ms, effect, Waits::default(), reply);
         self.pump();
@@ -174,7 +184,10 @@ impl Set {
     pub fn perform(&mut self, me: BrickId, action: Action) {
         let now_ms = self.now_ms;
         match action {
+            Action::Send { to, .. } if self.cut.contains(&(me, to)) => (),
             Action::Send { to, message } if !self.silent.contains(&to) && !self.silent.contains(&me) => {
+                let is_effect = matches!(message, Message::Forwarded(_) | Message::ToMember(_, ToMember::Apply { .. }));
+                self.carried.extend(is_effect.then_some((me, to)));
                 match self.member(to).find_rollback(me, &message).filter(|_| self.rollbacks.is_some()) {
                     Some(rollback) => self.rollbacks.get_or_insert_default().push((to, rollback)),
                     None => self.member(to).on_message(now_ms, me, message),

@@ -133,6 +133,7 @@ pub fn tick(shard: &impl Shard) {
             // It asks until the map shows another primary or a read-only set.
             replica.member.fail();
         }
+        super::forwarding::report_stall(engine);
         catch_up::job::tick(engine);
         super::unreadable::tick(engine);
         conflicts::tick(shard, engine);

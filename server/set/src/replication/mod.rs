@@ -14,6 +14,8 @@
 //! | `driver`, `actions` | the inputs and the outputs of the state machine |
 //! | `durability`, `single`, `flush`, `syncs`, `directory_changes` | flushes and syncs |
 //! | `failure`, `disks`, `status` | failed and full disks, and what is reported about them |
+//! | `forwarding` | the chain of backups that carries bulk data |
+//! | `uncached` | the metadata that a message will need |
 //! | `pacing` | slows writers down to the slowest disk |
 //! | `heal`, `catch_up`, `key_listing` | catching up |
 //! | `set_aside` | keeps the files that a heal removes without proof of their deletion |
@@ -40,6 +42,7 @@ mod engine;
 pub(crate) mod failure;
 pub mod flush;
 mod flushes;
+pub mod forwarding;
 pub mod granted;
 mod heal;
 pub mod history_file;
@@ -71,6 +74,7 @@ mod syncs;
 mod tests;
 pub mod torn;
 pub mod trail;
+pub mod uncached;
 pub mod unreadable;
 mod written;
 
@@ -80,7 +84,7 @@ use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, SetId};
 use brickfs_common::replicate::position::Position;
-use brickfs_common::versions::CLUSTER_VERSION_0_4;
+use brickfs_common::versions::{CLUSTER_VERSION_0_4, CLUSTER_VERSION_0_6};
 use brickfs_records::effect::Effect;
 use brickfs_records::keys;
 use brickfs_replication::base::Admission;
@@ -535,6 +539,9 @@ impl Replica {
     fn pump(&mut self) {
         if self.history_file.cluster_version() >= CLUSTER_VERSION_0_4 {
             self.member.enable_offers(catch_up::LIMITS.get());
+        }
+        if self.history_file.cluster_version() >= CLUSTER_VERSION_0_6 {
+            self.member.enable_forwarding(forwarding::LIMITS.get());
         }
         self.history_file.save(&mut self.member);
         self.queue.extend(self.member.take_actions());

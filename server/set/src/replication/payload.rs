@@ -5,6 +5,7 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::spliced::Spliced;
 use brickfs_records::effect::Effect;
+use brickfs_replication::forwarding::Forwarded;
 use brickfs_replication::message::{Message, Ordered, ToMember};
 use brickfs_store::checksums::{DamagedPiece, received};
 use bytes::Bytes;
@@ -77,16 +78,12 @@ pub fn encode_message(message: &Message) -> Result<(Vec<u8>, Spliced), Errno> {
     let none = Bytes::new();
     let (head, beside) = match message {
         Message::ToMember(stream, ToMember::Apply { effect, is_dropped, acked }) => {
-            let Ordered { position, keys, after, request, payload } = &**effect;
-            let effect = Ordered {
-                position: *position,
-                keys: keys.clone(),
-                after: after.clone(),
-                request: *request,
-                payload: none.into(),
-            };
-            let apply = ToMember::Apply { effect: Arc::new(effect), is_dropped: *is_dropped, acked: *acked };
-            (postcard::to_allocvec(&Message::ToMember(*stream, apply)), payload.clone())
+            let apply = ToMember::Apply { effect: without_payload(effect), is_dropped: *is_dropped, acked: *acked };
+            (postcard::to_allocvec(&Message::ToMember(*stream, apply)), effect.payload.clone())
+        }
+        Message::Forwarded(forwarded) => {
+            let head = Forwarded { effect: without_payload(&forwarded.effect), ..forwarded.clone() };
+            (postcard::to_allocvec(&Message::Forwarded(head)), forwarded.effect.payload.clone())
         }
         Message::ToMember(stream, ToMember::Heal { position, key, content }) => {
             let heal = ToMember::Heal { position: *position, key: key.clone(), content: none };
@@ -97,11 +94,15 @@ pub fn encode_message(message: &Message) -> Result<(Vec<u8>, Spliced), Errno> {
     Ok((head.map_err(|_| Errno::EPROTO)?, beside))
 }
 
+fn without_payload(effect: &Ordered) -> Arc<Ordered> {
+    Arc::new(Ordered { payload: Spliced::default(), ..effect.clone() })
+}
+
 /// Reads a message.
 pub fn decode_message(head: &[u8], beside: Bytes) -> Result<Message, Errno> {
     let mut message: Message = postcard::from_bytes(head).map_err(|_| Errno::EPROTO)?;
     match &mut message {
-        Message::ToMember(_, ToMember::Apply { effect, .. }) => {
+        Message::ToMember(_, ToMember::Apply { effect, .. }) | Message::Forwarded(Forwarded { effect, .. }) => {
             Arc::get_mut(effect).ok_or(Errno::EPROTO)?.payload = beside.into();
         }
         Message::ToMember(_, ToMember::Heal { content, .. }) => *content = beside,
@@ -113,7 +114,7 @@ pub fn decode_message(head: &[u8], beside: Bytes) -> Result<Message, Errno> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use brickfs_common::ids::Gfid;
+    use brickfs_common::ids::{BrickId, Gfid};
     use brickfs_common::replicate::position::Position;
     use brickfs_replication::key::Key;
     use brickfs_replication::message::{Acked, Stream};
@@ -162,10 +163,14 @@ mod tests {
         let key = Key::Object { gfid: Gfid([3; 16]) };
         let (position, payload) = (Position { epoch: 1, seq: 7 }, Bytes::from_static(b"a payload").into());
         let effect = Ordered { position, keys: vec![key.clone()], after: vec![position], request: None, payload };
-        let apply = ToMember::Apply { effect: Arc::new(effect), is_dropped: true, acked: Some(Acked::default()) };
+        let (effect, acked, stream) =
+            (Arc::new(effect), Acked::default(), Stream { epoch: 1, run: 2, number: 3, member: 4 });
+        let apply = ToMember::Apply { effect: effect.clone(), is_dropped: true, acked: Some(acked) };
+        let (primary, onward) = (BrickId([1; 16]), vec![(BrickId([2; 16]), stream)]);
+        let forwarded = Message::Forwarded(Forwarded { primary, stream, onward, effect, acked });
         let heal = ToMember::Heal { position, key, content: Bytes::from_static(b"content") };
-        for message in [apply, heal, ToMember::Begin] {
-            let message = Message::ToMember(Stream { epoch: 1, run: 2, number: 3, member: 4 }, message);
+        let direct = [apply, heal, ToMember::Begin].map(|message| Message::ToMember(stream, message));
+        for message in direct.into_iter().chain([forwarded]) {
             let (head, beside) = encode_message(&message).unwrap();
             let beside = beside.joined();
             assert!(beside.is_empty() || !head.windows(beside.len()).any(|part| part == beside));

@@ -159,7 +159,7 @@ impl FopsService {
         let (mut hello, map_digests) = read_hello(&mut calls).await?;
         let (ender, mut ends) = mpsc::channel(1);
         let ender = Ender(ender);
-        let opened = opening::open(self, &mut hello, visitor.as_ref(), &ender).await;
+        let opened = opening::open(self, &mut hello, (visitor.as_ref(), source.holder), &ender).await;
         let Opened { mut welcome, news, mut routes, changes } = match opened {
             Ok(opened) => opened,
             Err(reason) => {

@@ -1,14 +1,14 @@
 //! The session handshake: finds the volume, applies a remote client's grant, and composes the answer.
 
 use super::queue::Ender;
-use super::routes::{NOT_RESPONDING, Routes};
+use super::routes::{Identity, NOT_RESPONDING, Routes};
 use super::{FopsService, snapshots};
 use crate::brick::host::{News, Served};
 use crate::brick::session::visitors::Visitor;
 use brickfs_common::errno::Errno;
 use brickfs_common::file_handles::FEATURE_FILE_HANDLES;
 use brickfs_common::fop::{FEATURE_VOLUME_WAS_CHOSEN, Hello, ObjectRef, VolumeNews, Welcome};
-use brickfs_common::ids::VolumeId;
+use brickfs_common::ids::{NodeId, VolumeId};
 use brickfs_common::lock_proofs::FEATURE_READ_ONLY;
 use brickfs_common::name::Name;
 use brickfs_common::snapshot::browsing::NEWER_ROOT;
@@ -17,7 +17,6 @@ use brickfs_host::client_lease::client_lease;
 use brickfs_set::Stop;
 use brickfs_volume::namespace::lookup;
 use brickfs_volume::rebalance::locate;
-use brickfs_volume::sessions::clients::Owner;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -39,7 +38,7 @@ pub(super) struct Opened {
 pub(super) async fn open(
     service: &FopsService,
     hello: &mut Hello,
-    visitor: Option<&Visitor>,
+    (visitor, holder): (Option<&Visitor>, Option<NodeId>),
     ender: &Ender,
 ) -> Result<Opened, String> {
     let host = &service.host;
@@ -48,7 +47,7 @@ pub(super) async fn open(
         (service.catch_up)().await;
     }
     let origin = snapshots::open(service, hello, visitor).await?;
-    let Some(visitor) = visitor else { return accept(service, hello, None, ender).await };
+    let Some(visitor) = visitor else { return accept(service, hello, Identity { holder, owner: None }, ender).await };
     let access = &visitor.access;
     visitor.pay_for(hello);
     // A client that names the volume by its ID has had a session before, with this node or another one.
@@ -75,7 +74,7 @@ pub(super) async fn open(
             Err(reason) => return Err(reason),
         },
     };
-    let mut opened = accept(service, hello, Some(visitor.owner()), ender).await?;
+    let mut opened = accept(service, hello, Identity { holder, owner: Some(visitor.owner()) }, ender).await?;
     opened.welcome.root = root.map(|root| access.show_object(root));
     if !access.allows_file_handles() {
         opened.welcome.features &= !FEATURE_FILE_HANDLES;
@@ -84,7 +83,7 @@ pub(super) async fn open(
     Ok(opened)
 }
 
-async fn accept(service: &FopsService, hello: &Hello, owner: Option<Owner>, ender: &Ender) -> Result<Opened, String> {
+async fn accept(service: &FopsService, hello: &Hello, identity: Identity, ender: &Ender) -> Result<Opened, String> {
     let (host, offered) = (&service.host, Versions { min: hello.protocol_min, max: hello.protocol_max });
     let protocol = MOUNT_VERSIONS.negotiate("brickd", offered, "brickfs").map_err(|error| error.to_string())?;
     if hello.cluster.is_some_and(|cluster| cluster != host.cluster) {
@@ -92,7 +91,7 @@ async fn accept(service: &FopsService, hello: &Hello, owner: Option<Owner>, ende
     }
     let (served, has_to_choose) = (host.find_volume(hello)?, host.has_to_choose(hello));
     let changes = served.changes();
-    let opening = Routes::open(served, (host.node(), owner), hello, ender);
+    let opening = Routes::open(served, (host.node(), identity), hello, ender);
     let (routes, accepted) = timeout(BRICK_TIMEOUT, opening).await.map_err(|_| NOT_RESPONDING)??;
     if routes.served.is_stopped() {
         // It may have forgotten its clients already, and would tell this one that its locks are lost.

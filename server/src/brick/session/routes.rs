@@ -30,6 +30,15 @@ pub(super) const NOT_RESPONDING: &str =
 
 const NEW_SHARD: &str = "the volume has another disk on this node: reconnect";
 
+/// Who has opened a session.
+#[derive(Clone, Copy)]
+pub(super) struct Identity {
+    /// The holder of its certificate: a node or a remote client. A mount on this node has none.
+    pub holder: Option<NodeId>,
+    /// Only of a remote client.
+    pub owner: Option<Owner>,
+}
+
 /// The queues of a session.
 pub(super) struct Routes {
     pub served: Arc<Served>,
@@ -41,17 +50,17 @@ pub(super) struct Routes {
 }
 
 impl Routes {
-    /// Starts a session, which supersedes the client's earlier ones. A remote client has an `owner`, the holder of its
-    /// certificate. The error is a line for the client's user. This waits for a stalled shard that it cannot do without.
+    /// Starts a session, which supersedes the client's earlier ones. The error is a line for the client's user.
+    /// This waits for a stalled shard that it cannot do without.
     pub async fn open(
         served: Arc<Served>,
-        (node, owner): (NodeId, Option<Owner>),
+        (node, identity): (NodeId, Identity),
         hello: &Hello,
         ender: &Ender,
     ) -> Result<(Routes, Accepted), String> {
         let heard = Heard::new(hello.session);
         end_at_new_shard(&served, ender.clone());
-        let asked = (0..served.shards().len()).map(|index| ask_shard(&served, index, (node, owner), hello));
+        let asked = (0..served.shards().len()).map(|index| ask_shard(&served, index, (node, identity), hello));
         let answers = try_join_all(asked).await?;
         if answers.iter().all(Option::is_none) {
             return Err(NOT_RESPONDING.to_owned());
@@ -60,7 +69,9 @@ impl Routes {
         let mut queues = Vec::new();
         for (index, answer) in answers.into_iter().enumerate() {
             queues.push(
-                answer.is_some().then(|| Queue::start(&served, index, hello, owner.map(|it| it.id), ender.clone())),
+                answer
+                    .is_some()
+                    .then(|| Queue::start(&served, index, hello, identity.owner.map(|it| it.id), ender.clone())),
             );
             let Some(accepted) = answer else {
                 end_when_responding(&served, index, ender.clone());
@@ -142,7 +153,7 @@ impl Routes {
 async fn ask_shard(
     served: &Arc<Served>,
     index: usize,
-    (node, owner): (NodeId, Option<Owner>),
+    (node, identity): (NodeId, Identity),
     hello: &Hello,
 ) -> Result<Option<Accepted>, String> {
     let (shard, mut moves) = (&served.shards()[index], served.new_shards().ok_or(NOT_RESPONDING)?);
@@ -158,7 +169,9 @@ async fn ask_shard(
             _ => part_for(hello, |set| own.index_of(set) == index || still_led.contains(&set)),
         };
         add_lapsed(&volume, &mut part, other_locks);
-        handshake::accept(&volume, node, &part, owner)
+        let accepted = handshake::accept(&volume, node, &part, identity.owner)?;
+        volume.lock().clients.by_id.entry(part.client).and_modify(|client| client.holder = identity.holder);
+        Ok::<_, String>(accepted)
     });
     let may_be_replaced = async {
         moves.changed().await.ok();

@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// From one beat to the next.
 const BEAT: Duration = Duration::from_millis(400);
@@ -46,6 +46,8 @@ pub struct Frame {
     /// The protocol version that introduced the message; not transmitted. Frames are queued before the connection has negotiated
     /// its version, so the writer drops those that are too new for it.
     pub needs_version: u32,
+    /// The writer drops it if it is still in the queue at this time.
+    pub expires: Option<Instant>,
 }
 
 impl Frame {
@@ -152,14 +154,15 @@ fn split_frame(unread: &mut BytesMut, frame_max_bytes: usize) -> io::Result<Opti
     }
     let mut frame = unread.split_to(size).freeze();
     frame.advance(LENGTHS_BYTES);
-    Ok(Some(Frame { head: frame.split_to(head), beside: frame.into(), needs_version: 0 }))
+    Ok(Some(Frame { head: frame.split_to(head), beside: frame.into(), ..Frame::default() }))
 }
 
 async fn write(mut writer: impl AsyncWrite + Unpin, version: u32, mut frames: mpsc::Receiver<Frame>) -> Endless {
     let mut batch = Vec::new();
     while let Some(frame) = frames.recv().await {
         // A heartbeat takes its place, so that the batch is still flushed.
-        let frame = if frame.needs_version <= version { frame } else { Frame::default() };
+        let is_due = frame.expires.is_none_or(|expires| Instant::now() < expires);
+        let frame = if frame.needs_version <= version && is_due { frame } else { Frame::default() };
         let size = frame.size();
         for length in [frame.head.len(), frame.beside.len()] {
             batch.put_u32_le(u32::try_from(length).map_err(io::Error::other)?);
@@ -181,7 +184,9 @@ async fn beat(beats: mpsc::WeakSender<Frame>, silent_beats: &AtomicU32) -> Endle
     while silent_beats.fetch_add(1, Ordering::Relaxed) < SILENT_BEATS_MAX {
         sleep(BEAT).await;
         // Where there is no room, other frames tell that this end lives.
-        beats.upgrade().map(|beats| beats.try_send(Frame::default()));
+        if let Some(beats) = beats.upgrade() {
+            let _ = beats.try_send(Frame::default());
+        }
     }
     Err(io::Error::new(ErrorKind::TimedOut, "the other node stopped sending heartbeats"))
 }
@@ -191,7 +196,6 @@ mod tests {
     use super::*;
     use std::future::ready;
     use tokio::io::duplex;
-    use tokio::time::Instant;
 
     const MAX: usize = 1 << 20;
 
@@ -200,7 +204,7 @@ mod tests {
         Frame {
             head: bytes(head),
             beside: Spliced::new(bytes(beside / 3), bytes(beside - beside / 3)),
-            needs_version: 0,
+            ..Frame::default()
         }
     }
 
@@ -260,8 +264,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_frame_that_is_too_new_for_the_connection_is_not_sent() {
+    async fn a_frame_that_is_too_new_for_the_connection_or_has_expired_is_not_sent() {
         let ((ours, theirs), (sender, ours_queue), (_idle, theirs_queue)) = (duplex(MAX), queue(9), queue(1));
+        sender.try_send(Frame { expires: Some(Instant::now()), ..frame(4, 0) }).unwrap();
         for (head, needs_version) in [(5, 2), (6, 1), (7, 2)] {
             sender.try_send(Frame { needs_version, ..frame(head, 0) }).unwrap();
         }

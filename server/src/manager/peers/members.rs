@@ -18,8 +18,10 @@ use brickfs_set::replication::payload::{decode_message, encode_message};
 use brickfs_transport::same_host::polling::Activity;
 use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 /// Starts every message. It is the same in all protocol versions, which the connection negotiates.
 const FORM_VERSION: u32 = 6;
@@ -27,6 +29,10 @@ const FORM_VERSION: u32 = 6;
 const MESSAGES_MAX: usize = 4096;
 /// Largest message: every key of a brick with a million files fits. Only other nodes get to send one.
 const MESSAGE_MAX_BYTES: usize = 256 << 20;
+
+/// Data that a backup passes on is dropped after this time in the queue, and the primary sends it directly. On a slow link it
+/// would otherwise hold up the lease renewals of the sets that this node leads.
+const PASSED_ON_WAIT_MAX: Duration = Duration::from_millis(700);
 
 /// What stands before a message: the version, the volume, the set, from which brick, to which.
 type Envelope = (u32, [u8; 16], SetId, [u8; 16], [u8; 16]);
@@ -146,7 +152,9 @@ fn encode(message: &MemberMessage) -> Result<Frame, Errno> {
     let head = Vec::with_capacity(size_of::<Envelope>() + said.len());
     let mut head = postcard::to_extend(&envelope, head).map_err(|_| Errno::EPROTO)?;
     head.extend_from_slice(&said);
-    Ok(Frame { head: head.into(), beside, needs_version: version_of_message(&message.message) })
+    let is_passed_on = matches!(&message.message, Message::Forwarded(forwarded) if forwarded.primary != message.from);
+    let expires = is_passed_on.then(|| Instant::now() + PASSED_ON_WAIT_MAX);
+    Ok(Frame { head: head.into(), beside, needs_version: version_of_message(&message.message), expires })
 }
 
 fn decode(frame: Frame) -> Option<MemberMessage> {

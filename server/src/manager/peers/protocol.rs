@@ -54,6 +54,7 @@ pub fn version_of_message(message: &Message) -> u32 {
         Message::ToPrimary(_, ToPrimary::Matched { .. } | ToPrimary::Page(_)) => 4,
         Message::Pace(_) => 4,
         Message::SyncedMark { .. } => 5,
+        Message::Forwarded(_) => 6,
         Message::ToMember(_, ToMember::Repair { .. }) | Message::Damaged(_) | Message::Differed => 3,
         Message::ToMember(..) | Message::ToPrimary(..) | Message::Request(_) | Message::Grant(_) | Message::Here => 1,
         Message::Disk(_) | Message::RolledBack(_) => 2,

@@ -167,6 +167,10 @@ impl BrickStore for PosixStore {
         super::prefetch::prefetcher(self, wanted)
     }
 
+    fn listing_prefetcher(&mut self, gfid: &Gfid) -> Option<Box<dyn FnOnce() + Send>> {
+        super::prefetch::listing_prefetcher(self, gfid)
+    }
+
     fn overwriting(&mut self, gfid: &Gfid, offset: u64, barrier: Timestamp) -> Overwriting {
         // Who asks meets the same error.
         let Ok(file) = self.file(gfid) else { return Overwriting::Nothing };

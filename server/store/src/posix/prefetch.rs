@@ -5,7 +5,7 @@
 
 use super::dirs::limbo_gfid;
 use super::records::read_dir_handle;
-use super::{PosixStore, dir_handle_path, handle_path, open_dir, read_meta};
+use super::{LARGE_DIR_BYTES, PosixStore, dir_handle_path, handle_path, open_dir, read_meta, read_names};
 use crate::Metadata;
 use crate::checksums::Checksums;
 use crate::fs::{self, File};
@@ -42,6 +42,14 @@ pub(super) fn prefetcher(store: &mut PosixStore, wanted: Metadata<'_>) -> Option
     let (walk, writeback) = (Walk { is_probe: false, ..probe.clone() }, store.writeback.clone());
     let names = Vec::from_iter(names.iter().map(|name| name.to_vec()));
     Some(Box::new(move || _ = writeback.foreground(|| walk.visit(object, dir, names.iter().map(Vec::as_slice)))))
+}
+
+/// See `BrickStore::listing_prefetcher`.
+pub(super) fn listing_prefetcher(store: &mut PosixStore, gfid: &Gfid) -> Option<Box<dyn FnOnce() + Send>> {
+    store.probe.as_ref()?;
+    let (dir, writeback) = (store.dir_if_here(gfid).ok()??, store.writeback.clone());
+    fs::fstat(&dir).ok().filter(|stat| stat.st_blocks > 0 && stat.st_size <= LARGE_DIR_BYTES)?;
+    Some(Box::new(move || _ = writeback.foreground(|| read_names(&dir, OFlags::NOATIME, false, usize::MAX))))
 }
 
 impl Walk {

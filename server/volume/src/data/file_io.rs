@@ -184,7 +184,8 @@ fn store_write(
     let length = data.len() as u32;
     let write = Write { gfid: object.gfid, offset, data, is_append: flags.append };
     let outcome = Outcome { written: Some((length, offset)), ..of(object) };
-    let time = state.now();
+    let (time, writer) = (state.now(), state.clients.by_id.get(&asker.client).and_then(|client| client.holder));
+    brickfs_set::replication::forwarding::note_writer(state.set(object.home)?, writer);
     state.commit_change(object.home, Change::write(Some(asker), time, write, outcome).with_queued(queued))?;
     let answer = Answer::Written { count: length, offset };
     // This is probably all of a new file, and its mount can keep the attributes under the lease from the create.

@@ -237,6 +237,9 @@ fn note_access(volume: &Volume, ask: Ask, directory: ObjectRef, before: &Attr) -
 
 /// The names of a directory in the order of their cookies. A large one is read and sorted on another thread.
 async fn sorted_names(volume: &Volume, ask: Ask, directory: Gfid, after: u64) -> Result<Sorted, Stop> {
+    if let Some(read) = (after == 0).then(|| prefetch::for_listing(volume, ask.set, directory)).flatten() {
+        read.await;
+    }
     let (read, reader) = match find_names(&mut volume.lock(), ask, directory, after)? {
         Names::Ready(names) => return Ok(names),
         Names::ToRead(read, reader) => (read, reader),

@@ -1,6 +1,7 @@
 //! Passes messages and maps to the sets of a shard, and gives their replication what it needs (`set::replication::shard`).
 
 use crate::namespace::listing::Snapshots;
+use crate::namespace::prefetch::{self, Turn};
 use crate::recovery::replay::{healed_directories, untold};
 use crate::recovery::transactions;
 use crate::sessions::clients::Clients;
@@ -16,8 +17,8 @@ use brickfs_records::findings::Finding;
 use brickfs_replication::message::Message;
 use brickfs_set::directories::{inherited, touches};
 use brickfs_set::replication::driver::{self, RolledBack};
-use brickfs_set::replication::replies;
 use brickfs_set::replication::shard::{Event, ReplicatedResults, Shard, ShardState};
+use brickfs_set::replication::{forwarding, replies};
 use brickfs_set::transactions::{power_loss, scan_record};
 use brickfs_set::{SetEngine, Stop};
 use std::sync::MutexGuard;
@@ -35,7 +36,7 @@ pub async fn settle_reply(volume: &Volume, set: SetId) -> bool {
 }
 
 /// Handles a message from another replica.
-pub fn on_member_message(volume: &Volume, set: SetId, from: BrickId, to: BrickId, message: Message) {
+pub fn on_member_message(volume: &Volume, set: SetId, from: BrickId, to: BrickId, mut message: Message) {
     let mut state = volume.lock();
     // A former primary's grant lets its successor serve at once, so the mounts must have given up their cache leases.
     if matches!(message, Message::Request(_)) && !state.is_here(set) {
@@ -49,7 +50,27 @@ pub fn on_member_message(volume: &Volume, set: SetId, from: BrickId, to: BrickId
             });
         }
     }
-    let reason = match driver::on_message(volume, &mut state, set, (from, to), message) {
+    let read = match prefetch::for_message(volume, &mut state, set, &message) {
+        Turn::Now => return take_message(volume, state, set, (from, to), message),
+        Turn::After(read) => read,
+        Turn::Never => return,
+    };
+    state.brick(set).into_iter().for_each(|engine| forwarding::pass_on(engine, &mut message));
+    let me = volume.clone();
+    volume.spawn(async move {
+        read.await;
+        take_message(&me, me.lock(), set, (from, to), message);
+    });
+}
+
+fn take_message(
+    volume: &Volume,
+    mut state: MutexGuard<'_, State>,
+    set: SetId,
+    bricks: (BrickId, BrickId),
+    message: Message,
+) {
+    let reason = match driver::on_message(volume, &mut state, set, bricks, message) {
         Ok(()) => return,
         Err(RolledBack::Marked) => TO_OPEN.to_owned(),
         Err(RolledBack::Unmarked(error)) => {

@@ -54,6 +54,8 @@ pub struct Client {
     pub session: u64,
     /// The client from elsewhere, by its certificate, whose mount this is; none for one of a node.
     pub owner: Option<NodeId>,
+    /// The holder of the certificate of its last session. For a mount on another node, that is the node.
+    pub holder: Option<NodeId>,
     /// When its last message came.
     pub last_seen: Option<Instant>,
     /// Requests below this one have been answered and are never run again.
