@@ -10,13 +10,22 @@ ROW_HEIGHT = 15
 LABEL_WIDTH = 135
 # The room for a bar's figure.
 FIGURE_WIDTH = 35
-FASTER, SLOWER = "#2b6cb0", "#dd6b20"
+FASTER, SLOWER = "#63a4e8", "#f0954f"
+
+
+@dataclass
+class Ratio:
+    """The ratio of the medians, and the lowest and highest ratio of a round."""
+
+    median: float
+    lowest: float
+    highest: float
 
 
 @dataclass
 class Panel:
     title: str
-    ratios: dict[str, float]
+    ratios: dict[str, Ratio]
 
 
 def text(x: float, y: float, content: str, style: str = "") -> str:
@@ -28,20 +37,23 @@ def draw_panel(panel: Panel, left: int, top: int, lowest: float, highest: float)
     scale = (COLUMN_WIDTH - LABEL_WIDTH - 2 * FIGURE_WIDTH) / math.log(highest / lowest)
     one = left + LABEL_WIDTH + FIGURE_WIDTH - scale * math.log(lowest)
     shapes = [text(left + 10, top, panel.title, ' font-size="13" font-weight="bold"')]
-    for row, (case, ratio) in enumerate(sorted(panel.ratios.items(), key=lambda item: -item[1]), start=1):
-        y, end = top + row * ROW_HEIGHT + 3, one + scale * math.log(ratio)
+    for row, (case, ratio) in enumerate(sorted(panel.ratios.items(), key=lambda item: -item[1].median), start=1):
+        y, is_slower = top + row * ROW_HEIGHT + 3, ratio.median < 1
+        end, first, last = (one + scale * math.log(value) for value in (ratio.median, ratio.lowest, ratio.highest))
         size = f'x="{min(one, end):.1f}" y="{y - 9}" width="{abs(end - one):.1f}" height="11"'
-        figure = f"{ratio:.2f}" if ratio < 10 else f"{ratio:.0f}"
+        figure = f"{ratio.median:.2f}" if ratio.median < 10 else f"{ratio.median:.0f}"
         shapes += [
             text(left + 10, y, case),
-            f'<rect {size} fill="{SLOWER if ratio < 1 else FASTER}"/>',
-            text(end - 4, y, figure, ' text-anchor="end"') if ratio < 1 else text(end + 4, y, figure),
+            f'<rect {size} fill="{SLOWER if is_slower else FASTER}"/>',
+            f'<path d="M{first:.1f} {y - 3.5}H{last:.1f}" stroke="black" stroke-width="1.5"/>',
+            text(first - 4, y, figure, ' text-anchor="end"') if is_slower else text(last + 4, y, figure),
         ]
     return [*shapes, f'<path d="M{one:.1f} {top + 6}v{len(panel.ratios) * ROW_HEIGHT + 2}" stroke="black"/>']
 
 
 def draw(heading: str, columns: list[list[Panel]]) -> str:
-    ratios = [ratio for column in columns for panel in column for ratio in panel.ratios.values()]
+    cases = [ratio for column in columns for panel in column for ratio in panel.ratios.values()]
+    ratios = [value for ratio in cases for value in (ratio.lowest, ratio.highest)]
     shapes, height = [text(10, 22, heading, ' font-size="15" font-weight="bold"')], 0
     for number, column in enumerate(columns):
         top = 50

@@ -12,6 +12,7 @@ import os
 import shutil
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable
@@ -25,8 +26,15 @@ BODY = b"x" * 4096
 LARGE_FILE_CASES = ["seq_write", "seq_write_stat", "seq_read", "par_write", "par_read"]
 RANDOM_CASES = ["rand_read_4k_q1", "rand_read_4k_q16", "rand_write_4k_q1", "rand_write_4k_q16"]
 # Each of these needs the files that the previous one leaves, so they always run together.
-SMALL_FILE_CASES = ["create", "stat_cold", "ls_l_cold", "stat_warm", "read_cold", "append", "rename", "unlink"]
-CASES = [*LARGE_FILE_CASES, *RANDOM_CASES, "fsync_4k", *SMALL_FILE_CASES, "mkdir", "tree"]
+SMALL_FILE_CASES = ["create", "stat_cold", "stat_warm", "read_cold", "append", "rename", "unlink"]
+# Programs that walk the directory `$1`. All but find ask each file for its extended attributes and ACLs.
+LISTING_CASES = {
+    "ls_lR_cold": 'ls -lR "$1"',
+    "find_ls_cold": 'find "$1" -ls',
+    "rsync_aAXn_cold": 'rsync -aAXn "$1"/ "$1"/',
+    "tar_xattrs_cold": 'tar --xattrs --acls -C "$1" -cf - . | wc -c',
+}
+CASES = [*LARGE_FILE_CASES, *RANDOM_CASES, "fsync_4k", *SMALL_FILE_CASES, "mkdir", "tree", *LISTING_CASES]
 
 
 @dataclass
@@ -165,19 +173,11 @@ def small_files(bench: Bench) -> None:
 
         bench.report(case, count / time_workers(work), "files/s")
 
-    def list_long(worker: int) -> None:
-        for directory in directories[worker::WORKERS]:
-            with os.scandir(directory) as entries:
-                for entry in entries:
-                    entry.stat(follow_symlinks=False)
-
     for directory in directories:
         os.mkdir(directory)
     measure("create", create)
     bench.drop_caches()
     measure("stat_cold", os.stat)
-    bench.drop_caches()
-    bench.report("ls_l_cold", count / time_workers(list_long), "files/s")
     measure("stat_warm", os.stat)
     bench.drop_caches()
     measure("read_cold", read)
@@ -215,6 +215,24 @@ def source_tree(bench: Bench) -> None:
     measure("rm_rf", 'rm -rf "$1"')
 
 
+def listings(bench: Bench) -> None:
+    root, count = bench.root / "listed", max(4, int(8000 * bench.scale))
+    for number in range(4):
+        (root / f"d{number}").mkdir(parents=True)
+
+    def fill(worker: int) -> None:
+        for number in range(worker, count, WORKERS):
+            (root / f"d{number % 4}/f{number}").write_text(f"{number}\n")
+
+    time_workers(fill)
+    for case in filter(bench.wants, LISTING_CASES):
+        bench.drop_caches()
+        # The program itself has left the cache too.
+        with tempfile.TemporaryDirectory() as empty:
+            time_shell(LISTING_CASES[case], Path(empty))
+        bench.report(case, count / time_shell(LISTING_CASES[case], root), "files/s")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("dir", type=Path, help="the subdirectory 'fsbench' of this directory is created and deleted")
@@ -243,6 +261,8 @@ def main() -> None:
         empty_directories(bench)
     if bench.wants("tree"):
         source_tree(bench)
+    if bench.wants(*LISTING_CASES):
+        listings(bench)
     shutil.rmtree(bench.root, ignore_errors=True)
     if output:
         output.write_text(json.dumps({"label": bench.label, "results": bench.results}, indent=1))

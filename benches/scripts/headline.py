@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Run the comparisons with GlusterFS that the README shows, print their tables, and draw their chart.
+"""Run the comparisons with GlusterFS and MooseFS that the README shows, print their tables, and draw their chart.
 
 Run as root from the project's root after `make release`. It runs on_disks.py, applications.py and over_network.py, and
 needs what they need. The chart has every case, also those in which BrickFS is slower.
@@ -11,29 +11,55 @@ import json
 import statistics
 import subprocess
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from chart import Panel, draw
+from chart import Panel, Ratio, draw
 from harness import HERE, plain_path, sh
 from on_disks import CASES
 
 DISK_CASES = ",".join(case for case in CASES if case != "four_mounts")
+RIVALS = ["gluster", "moosefs"]
+SYSTEMS = ",".join([*RIVALS, "brickfs"])
 # The arguments of each script.
 RUNS = {
-    "on_disks": f"--systems gluster,brickfs --disk cloud,hdd --seconds 3 --mib 128 --files 800 --only {DISK_CASES}",
-    "applications": "--systems local,gluster,brickfs,brickfs_writeback",
-    "over_network": "--systems gluster,brickfs --tree /usr/include/linux",
+    "on_disks": f"--systems {SYSTEMS} --disk cloud,hdd --seconds 3 --mib 128 --files 800 --only {DISK_CASES}",
+    "applications": f"--systems local,{SYSTEMS},brickfs_writeback",
+    "over_network": f"--systems {SYSTEMS} --tree /usr/include/linux",
 }
 SYSTEM_NAMES = {
     "local": "Local",
     "gluster": "GlusterFS",
+    "moosefs": "MooseFS",
     "brickfs": "BrickFS",
     "brickfs_writeback": "`loose,writeback`",
 }
 
-# For each case, the figure of each system, and under "ratio" the speed of BrickFS as a multiple of GlusterFS's.
-Rows = dict[str, dict[str, float]]
+
+@dataclass
+class Group:
+    """The cases of one table."""
+
+    title: str
+    # For each system, the figures of its rounds by case.
+    rounds: dict[str, list[dict[str, float]]]
+    are_times: bool = False
+
+    @property
+    def cases(self) -> list[str]:
+        return list(self.rounds["brickfs"][0])
+
+    def figures(self, system: str, case: str) -> list[float]:
+        if any(case not in figures for figures in self.rounds[system]):
+            sys.exit(f"{system} has failed in the case {case}: see the output above")
+        return [figures[case] for figures in self.rounds[system]]
+
+    def ratio(self, rival: str, case: str) -> Ratio:
+        """The speed of BrickFS as a multiple of the rival's."""
+        above, below = (self.figures(system, case) for system in ("brickfs", rival)[:: -1 if self.are_times else 1])
+        each = [a / b for a, b in zip(above, below, strict=True)]
+        return Ratio(statistics.median(above) / statistics.median(below), min(each), max(each))
 
 
 def run(script: str, args: argparse.Namespace) -> dict[str, Any]:
@@ -50,24 +76,39 @@ def run(script: str, args: argparse.Namespace) -> dict[str, Any]:
     return results
 
 
-def disk_rows(results: dict[str, Any], model: str) -> Rows:
-    rows = {case: {system: row[system][0] for system in row} for case, row in results["disks"][model]["rows"].items()}
-    return {case: row | {"ratio": row["brickfs"] / row["gluster"]} for case, row in rows.items()}
+def on_disks(title: str, results: dict[str, Any]) -> Group:
+    rounds = results["rounds"].items()
+    return Group(title, {system: [{case: run[case][0] for case in run} for run in runs] for system, runs in rounds})
+
+
+def in_memory(title: str, results: dict[str, Any], are_times: bool = False) -> Group:
+    rounds = results["rounds"]
+    return Group(title, {system: [run[system] for run in rounds] for system in rounds[0]}, are_times)
 
 
 def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 10 else f"{value:.1f}"
 
 
-def print_table(title: str, rows: Rows) -> None:
-    ratios = [row["ratio"] for row in rows.values()]
-    slower = sum(ratio < 1 for ratio in ratios)
-    print(f"\n{title}: median {statistics.median(ratios):.2f}, slower in {slower} of {len(ratios)} cases\n")
-    systems = [system for system in SYSTEM_NAMES if system in next(iter(rows.values()))]
-    print(f"| Case | {' | '.join(SYSTEM_NAMES[system] for system in systems)} | Multiple |")
-    print("|---" * (len(systems) + 2) + "|")
-    for case, row in rows.items():
-        print(f"| `{case}` | {' | '.join(number(row[system]) for system in systems)} | {row['ratio']:.2f} |")
+def cell(figures: list[float]) -> str:
+    """The median, and half of the rounds' range as a share of it."""
+    median = statistics.median(figures)
+    return f"{number(median)} ±{(max(figures) - min(figures)) / 2 / median:.0%}"
+
+
+def print_table(group: Group) -> None:
+    print(f"\n{group.title}")
+    for rival in RIVALS:
+        ratios = [group.ratio(rival, case).median for case in group.cases]
+        slower = f"slower in {sum(ratio < 1 for ratio in ratios)} of {len(ratios)} cases"
+        print(f"against {SYSTEM_NAMES[rival]}: median {statistics.median(ratios):.2f}, {slower}")
+    systems = [system for system in SYSTEM_NAMES if system in group.rounds]
+    columns = ["Case", *(SYSTEM_NAMES[system] for system in systems), *(f"/ {SYSTEM_NAMES[it]}" for it in RIVALS)]
+    print(f"\n| {' | '.join(columns)} |\n{'|---' * len(columns)}|")
+    for case in group.cases:
+        cells = [cell(group.figures(system, case)) for system in systems]
+        cells += [f"{group.ratio(rival, case).median:.2f}" for rival in RIVALS]
+        print(f"| `{case}` | {' | '.join(cells)} |")
 
 
 def main() -> None:
@@ -80,21 +121,28 @@ def main() -> None:
     if args.rounds < 1:
         parser.error("--rounds must be positive")
     brickfs = sh(f"{args.bin}/brickd --version").stdout.split()[-1]
-    gluster = sh("glusterfs --version").stdout.split()[1]
+    versions = {
+        "gluster": sh("glusterfs --version").stdout.split()[1],
+        "moosefs": sh("mfsmaster -v").stdout.split()[1].partition("-")[0],
+    }
     args.results.mkdir(parents=True, exist_ok=True)
 
-    disks = run("on_disks", args)
-    groups: dict[str, Rows] = {
-        "Modelled cloud disks": disk_rows(disks, "cloud"),
-        "Modelled hard disks": disk_rows(disks, "hdd"),
-        "Applications, bricks in memory": run("applications", args)["rows"],
-        "Single operations, bricks in memory": run("over_network", args)["rows"],
-    }
-    for title, rows in groups.items():
-        print_table(title, rows)
-    panels = [Panel(title, {case: row["ratio"] for case, row in rows.items()}) for title, rows in groups.items()]
-    heading = f"Speed of BrickFS {brickfs} as a multiple of GlusterFS {gluster} (orange: BrickFS is slower)"
-    args.chart.write_text(draw(heading, [panels[:2], panels[2:]]))
+    disks = run("on_disks", args)["disks"]
+    groups = [
+        in_memory("Single operations, bricks in memory", run("over_network", args)),
+        in_memory("Applications, bricks in memory", run("applications", args), are_times=True),
+        on_disks("Modelled cloud disks", disks["cloud"]),
+        on_disks("Modelled hard disks", disks["hdd"]),
+    ]
+    for group in groups:
+        print_table(group)
+
+    def panel(group: Group, rival: str) -> Panel:
+        title = f"{SYSTEM_NAMES[rival]} {versions[rival]}: {group.title.lower()}"
+        return Panel(title, {case: group.ratio(rival, case) for case in group.cases})
+
+    heading = f"Speed of BrickFS {brickfs} as a multiple of each system's (orange: slower; line: range of the rounds)"
+    args.chart.write_text(draw(heading, [[panel(group, rival) for group in groups] for rival in RIVALS]))
 
 
 if __name__ == "__main__":

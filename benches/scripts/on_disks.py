@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Compare BrickFS with GlusterFS on modelled disks: mail, a database, disk images, and large and small files.
+"""Compare BrickFS with GlusterFS and MooseFS on modelled disks: mail, a database, images, and large and small files.
 
 Run as root from the project's root after `make release`. The hosts are those of over_network.py. Each brick is an XFS
 on a loop device, which slow_disk.c slows down (needs libfuse3-dev). The system "xfs" is one such disk without a
@@ -51,7 +51,7 @@ COLUMNS = ["per s", "CPU ms", "reads", "writes", "KiB", "flushes", "disk ms"]
 DISK_FIELDS = [(0, 1), (4, 1), (6, 2), (15, 1), (9, 1)]
 DISK_MODELS = ["plain", "cloud", "hdd"]
 # The systems of which the others are shown as multiples.
-REFERENCES = ["gluster", "xfs"]
+REFERENCES = ["gluster", "moosefs", "xfs"]
 TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 DISK_GIB = 8
 # BrickFS commits before the first overwrite in each region of a file. So many writes to a file are its warm-up.
@@ -118,7 +118,9 @@ def start(lab: Lab, system: str, model: str, args: argparse.Namespace) -> Iterat
 
 def check_replicas(lab: Lab, system: str, case: str) -> None:
     """A volume that has dropped a replica has less to write, so its figures do not compare."""
-    if system not in REFERENCES and (status := sh(f"{lab.admin} volume status bench --check", check=False)).returncode:
+    if system in REFERENCES:
+        return
+    if (status := sh(f"{lab.admin} volume status bench --check", check=False)).returncode:
         print(f"warning: the volume is not healthy after {case}:\n{status.stdout}{status.stderr}", file=sys.stderr)
 
 
@@ -264,7 +266,7 @@ def compare(lab: Lab, model: str, args: argparse.Namespace) -> dict[str, object]
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    add_lab_arguments(parser, known=["xfs", "gluster", "brickfs", "brickfs_raw"], systems="xfs,gluster,brickfs")
+    add_lab_arguments(parser, known=[*REFERENCES, "brickfs", "brickfs_raw"], systems="xfs,gluster,brickfs")
     add_run_arguments(parser, rounds=3, work="/dev/shm/brickfs-on-disks")
     parser.add_argument("--disk", type=model_list, default="cloud", help="any of plain, cloud, hdd; see slow_disk.c")
     parser.add_argument("--only", type=case_list, default=list(CASES), help=f"any of {', '.join(CASES)}")

@@ -3,6 +3,7 @@
 
 Run as root from the project's root after `make release`. The hosts are network namespaces that the script creates
 and removes; no packet leaves them. With --rtt-us 0 they share a bridge, otherwise delay_router.c connects them.
+Each host's link carries --mbit in each direction.
 Each server has one brick, and every system uses its default settings, so only BrickFS encrypts its traffic.
 """
 
@@ -50,6 +51,10 @@ class Lab:
     rtt_us: int
     work: Path
     programs: Path
+    # The speed of each host's link; 0 for no limit.
+    mbit: int = 0
+    # Whether each server has two bricks of BrickFS, and shares a set of two replicas with each neighbour.
+    is_chained: bool = False
     # How many servers, counted from the last, get no brick.
     spare: int = 0
     # Whether BrickFS busy-polls.
@@ -62,7 +67,8 @@ class Lab:
     brickds: dict[int, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
-        return f"{len(self.servers)} servers, replica {self.replica}, stripe {self.stripe}, {self.rtt_us} us added"
+        links = f"{self.mbit or 'unlimited'} Mbit/s, {self.rtt_us} us added"
+        return f"{len(self.servers)} servers, replica {self.replica}, stripe {self.stripe}, {links}"
 
     @property
     def bricks(self) -> range:
@@ -86,6 +92,15 @@ def remove_host(host: int) -> None:
     sh(f"ip netns del {namespace(host)}")
 
 
+def limit_links(lab: Lab, hosts: list[int]) -> None:
+    """Limit what each host sends, and what the bridge sends to it. The router has a limit of its own."""
+    shape = f"root tbf rate {lab.mbit}mbit burst 256k latency 20ms"
+    for host in hosts:
+        sh(f"tc -n {namespace(host)} qdisc add dev net0 {shape}")
+        if not lab.rtt_us:
+            sh(f"tc -n {namespace(SWITCH)} qdisc add dev port{host} {shape}")
+
+
 @contextlib.contextmanager
 def network(lab: Lab) -> Iterator[None]:
     """Create the hosts and the work directory; on exit, kill every process on the hosts and remove everything."""
@@ -102,7 +117,8 @@ def network(lab: Lab) -> Iterator[None]:
         if lab.rtt_us:
             program = f"{cleanup.enter_context(tempfile.TemporaryDirectory())}/delay_router"
             subprocess.run(["cc", "-O2", "-o", program, HERE / "delay_router.c"], check=True)
-            router = subprocess.Popen([program, str(lab.rtt_us // 2), *map(namespace, hosts)], stdout=subprocess.PIPE)
+            command = [program, str(lab.rtt_us // 2), str(lab.mbit), *map(namespace, hosts)]
+            router = subprocess.Popen(command, stdout=subprocess.PIPE)
             cleanup.callback(router.wait)
             cleanup.callback(router.kill)
             if not router.stdout or router.stdout.readline() != b"ready\n":
@@ -115,6 +131,8 @@ def network(lab: Lab) -> Iterator[None]:
         for host in hosts:
             sh(f"ip -n {namespace(host)} addr add {ip(host)}/24 dev net0")
             sh(f"ip -n {namespace(host)} link set net0 txqueuelen 10000 up")
+        if lab.mbit:
+            limit_links(lab, hosts)
         MOUNT.mkdir(exist_ok=True)
         cleanup.callback(sh, f"umount {MOUNT} || umount -l {MOUNT}", check=False)
         yield
@@ -156,7 +174,7 @@ def moosefs(lab: Lab) -> str:
     lab.daemon(f"{on(1)} mfsmaster -f -c {master}")
     time.sleep(1)
     for s in lab.servers:
-        (lab.work / f"b{s}").mkdir()
+        (lab.work / f"b{s}").mkdir(exist_ok=True)
         (lab.work / f"disks{s}").write_text(f"{lab.work}/b{s}\n")
         config = configure(f"chunks{s}", MASTER_HOST=ip(1), HDD_CONF_FILENAME=f"{lab.work}/disks{s}")
         lab.daemon(f"{on(s)} mfschunkserver -f -c {config}")
@@ -209,6 +227,9 @@ def brickfs(lab: Lab) -> str:
         sh(f"{ctl(s)} peer join {ip(1)} --token {token}")
     lab.admin = ctl(1)
     bricks = " ".join(f"s{s}:{work}/b{s}" for s in lab.bricks)
+    if lab.is_chained:
+        pairs = zip(lab.bricks, [*lab.bricks[1:], lab.bricks[0]], strict=True)
+        bricks = " ".join(f"s{s}:{work}/b{s}/first s{t}:{work}/b{t}/second" for s, t in pairs)
     eventually(f"{ctl(1)} volume create bench --replica {lab.replica} --stripe {lab.stripe} --force {bricks}")
     sh(f"{ctl(1)} volume start bench && {ctl(1)} client add bench --volume bench --out {work}/bundle")
     eventually(f"{ctl(1)} volume status bench --check")
@@ -280,11 +301,12 @@ def add_lab_arguments(parser: argparse.ArgumentParser, known: list[str], systems
     parser.add_argument("--replica", type=int, default=3)
     parser.add_argument("--stripe", type=int, default=1)
     parser.add_argument("--rtt-us", type=int, default=500, help="added round-trip time in microseconds")
+    parser.add_argument("--mbit", type=int, default=1000, help="speed of each host's link; 0 for no limit")
     parser.add_argument("--systems", type=system_list, default=systems, help=f"any of {', '.join(known)}")
 
 
 def lab_of(args: argparse.Namespace) -> Lab:
-    return Lab(range(1, args.servers + 1), args.replica, args.stripe, args.rtt_us, args.work, args.bin)
+    return Lab(range(1, args.servers + 1), args.replica, args.stripe, args.rtt_us, args.work, args.bin, args.mbit)
 
 
 def main() -> None:
@@ -300,7 +322,7 @@ def main() -> None:
     print(f"\n{lab}, medians of {args.rounds}")
     rows = summarise(args.systems, rounds)
     if args.json:
-        args.json.write_text(json.dumps({"settings": vars(args), "rows": rows}, indent=1, default=str))
+        args.json.write_text(json.dumps({"settings": vars(args), "rows": rows, "rounds": rounds}, indent=1, default=str))
 
 
 if __name__ == "__main__":
