@@ -47,16 +47,16 @@ KUBERNETES_CONDA := kubernetes-server=1.34 kubernetes-node=1.34 kubernetes-clien
 KUBERNETES_DEBIAN := containerd runc busybox-static
 
 # The test runner, and the POSIX test suites that 'make test' runs.
-NEXTEST_VERSION := 0.9.143
+NEXTEST_VERSION := 0.9.155
 PJDFSTEST_VERSION := 0.2.2
 FSX_VERSION := 0.3.2
 CARGO_DEB_VERSION := 3.8.0
-CARGO_DENY_VERSION := 0.19.0
+CARGO_DENY_VERSION := 0.22.3
 # What 'make lint' checks the Python scripts with; pip installs them into a virtual environment.
 PYTHON_LINTERS := ruff==0.17.8 mypy==2.5.0
 PYTHON_SCRIPTS := benches/scripts tests/tests
 # What 'make fuzz' runs its fuzzers with, and for how long each.
-CARGO_FUZZ_VERSION := 0.13.1
+CARGO_FUZZ_VERSION := 0.13.2
 FUZZERS := wire set_question effect_log brick_format brick_orders cluster_state security
 FUZZ_SECONDS ?= 600
 FUZZ_DIR := target/fuzz

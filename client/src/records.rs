@@ -115,7 +115,7 @@ impl Records {
     /// Adds or replaces a record.
     pub fn put<T: Serialize>(&self, key: Key, value: T) {
         if let Some(store) = self.0.get() {
-            store.set(key, postcard::to_stdvec(&value).ok().as_deref());
+            store.set(key, postcard::to_vec(&value).ok().as_deref());
         }
     }
 

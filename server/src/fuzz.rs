@@ -22,9 +22,9 @@ use std::path::Path;
 /// What one is decoded from has to be encoded to what is decoded to the same again.
 fn read_back<T: DeserializeOwned + Serialize>(data: &[u8]) -> Option<T> {
     let value: T = postcard::from_bytes(data).ok()?;
-    let bytes = postcard::to_allocvec(&value).expect("what was decoded can be encoded");
+    let bytes = postcard::to_vec(&value).expect("what was decoded can be encoded");
     let again: T = postcard::from_bytes(&bytes).expect("what was encoded can be decoded");
-    assert_eq!(postcard::to_allocvec(&again).expect("the same"), bytes, "it does not read back");
+    assert_eq!(postcard::to_vec(&again).expect("the same"), bytes, "it does not read back");
     Some(value)
 }
 
@@ -125,8 +125,8 @@ pub fn set_question_seeds() -> Vec<Vec<u8>> {
         Ok(PeerReply::Outbox { told: vec![(tx, Some(items())), (TX, None)], is_end: false }),
         Err(2),
     ];
-    let calls = calls.iter().filter_map(|call| postcard::to_allocvec(call).ok());
-    calls.chain(replies.iter().filter_map(|reply| postcard::to_allocvec(reply).ok())).collect()
+    let calls = calls.iter().filter_map(|call| postcard::to_vec(call).ok());
+    calls.chain(replies.iter().filter_map(|reply| postcard::to_vec(reply).ok())).collect()
 }
 
 /// What the fuzzer of the effect log begins with: records, and a segment of them.
@@ -159,14 +159,14 @@ pub fn effect_log_seeds() -> Vec<Vec<u8>> {
         outcome: Outcome { object: Some((gfid, SetId(1))), ..Outcome::default() },
     };
     let each = steps.iter().map(|step| effect(vec![step.clone()]));
-    let mut seeds: Vec<Vec<u8>> = each.filter_map(|effect| postcard::to_allocvec(&effect).ok()).collect();
+    let mut seeds: Vec<Vec<u8>> = each.filter_map(|effect| postcard::to_vec(&effect).ok()).collect();
     let mut segment = vec![0; HEADER_BYTES as usize];
     for record in &seeds {
         segment.extend_from_slice(&(record.len() as u32).to_le_bytes());
         segment.extend_from_slice(&crc32c::crc32c(record).to_le_bytes());
         segment.extend_from_slice(record);
     }
-    seeds.extend(postcard::to_allocvec(&effect(steps)).ok());
+    seeds.extend(postcard::to_vec(&effect(steps)).ok());
     seeds.push(segment);
     seeds
 }

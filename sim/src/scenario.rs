@@ -99,7 +99,11 @@ impl Scenario {
             has_snapshots: rng.is_one_in(3),
             has_writeback: rng.is_one_in(2),
             replacements: if replicas > 1 { rng.pick(&[0, 0, 1, 2]) } else { 0 },
-            error_code: Some(rng.pick(&BLOCK_ERRORS)).filter(|_| !rng.is_one_in(5)),
+            error_code: {
+                // The code is drawn in any case, so that each seed keeps its history.
+                let code = rng.pick(&BLOCK_ERRORS);
+                (!rng.is_one_in(5)).then_some(code)
+            },
             is_light: false,
             has_bad_metadata: false,
             is_scripted: false,

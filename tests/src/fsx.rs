@@ -5,7 +5,7 @@ use crate::at::At as _;
 use crate::case::{Case, say};
 use crate::run::{project_dir, run};
 use anyhow::{Context as _, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::fs;
 use std::path::Path;
 use std::process::Command;

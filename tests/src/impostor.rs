@@ -136,7 +136,7 @@ pub async fn http_get(address: &str, shown: &Shown, path: &str) -> anyhow::Resul
 }
 
 async fn shake_hands(address: &str, shown: Option<&Shown>, protocol: &str) -> anyhow::Result<TlsStream<TcpStream>> {
-    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider()))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(AnyServer));
@@ -199,6 +199,11 @@ impl ServerCertVerifier for AnyServer {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        ring::default_provider().signature_verification_algorithms.supported_schemes()
+        provider().signature_verification_algorithms.supported_schemes()
     }
+}
+
+#[expect(deprecated, reason = "the product uses the same provider")]
+fn provider() -> rustls::crypto::CryptoProvider {
+    ring::default_provider()
 }

@@ -3,7 +3,7 @@
 
 use crate::at::At as _;
 use anyhow::bail;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rustix::fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, XattrFlags};
 use rustix::io::Errno;

@@ -5,7 +5,7 @@ use crate::at::At as _;
 use crate::case::Case;
 use crate::power::{Powered, Program, Rounds, say_rounds, work_until_power_loss};
 use anyhow::{Context as _, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -51,8 +51,8 @@ impl Net {
         let bridge = net.names[0].clone();
         ip(&["-n", &bridge, "link", "add", "br0", "type", "bridge"])?.ok()?;
         ip(&["-n", &bridge, "link", "set", "br0", "up"])?.ok()?;
-        for number in 1..=count {
-            let (name, port) = (net.names[number].as_str(), format!("port{number}"));
+        for (number, name) in net.names.iter().enumerate().skip(1) {
+            let (name, port) = (name.as_str(), format!("port{number}"));
             let pair = ["link", "add", &port, "type", "veth", "peer", "name", "lan", "netns", name];
             ip(&[&["-n", &bridge], &pair[..]].concat())?.ok()?;
             ip(&["-n", &bridge, "link", "set", &port, "master", "br0", "up"])?.ok()?;

@@ -9,7 +9,7 @@ use crate::net::Net;
 use crate::process::{Process, state_of};
 use crate::run::{Ran, program, run};
 use anyhow::{Context as _, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeSet;

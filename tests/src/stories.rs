@@ -4,7 +4,7 @@
 use crate::at::At as _;
 use crate::pattern::repeated;
 use anyhow::{Context as _, bail, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write as _};

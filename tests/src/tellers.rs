@@ -6,7 +6,7 @@ use crate::case::Case;
 use crate::power::{Powered, Program, Rounds, say_rounds, work_until_power_loss};
 use crate::stories::{Story, check_readable};
 use anyhow::Context as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::fs::{self, File};
 use std::path::PathBuf;

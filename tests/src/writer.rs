@@ -4,7 +4,7 @@
 use crate::at::At as _;
 use crate::pattern::repeated;
 use anyhow::{Context as _, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};

@@ -76,7 +76,7 @@ impl Publications {
     }
 
     fn file_of(&self, path: &str) -> PathBuf {
-        self.directory.join(format!("{:x}", Sha256::digest(path)))
+        self.directory.join(hex::encode(Sha256::digest(path)))
     }
 
     fn read(&self, file: &Path) -> io::Result<Option<Publication>> {

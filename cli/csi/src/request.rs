@@ -54,7 +54,7 @@ impl VolumeId {
         let is_plain = name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
         match is_plain && plain.len() <= STRING_MAX_BYTES {
             true => Ok(VolumeId(plain)),
-            false => Ok(VolumeId(format!("/{CLAIMS}/+{:x}", Sha256::digest(name)))),
+            false => Ok(VolumeId(format!("/{CLAIMS}/+{}", hex::encode(Sha256::digest(name))))),
         }
     }
 

@@ -31,7 +31,7 @@ pub fn copy((source, new): Version<'_>, target: &Files, Placed { attr: copy, is_
     let object = object_of(copy);
     let set = SetAttr {
         size: Some(new.size).filter(|size| new.kind == Kind::File && *size != copy.size),
-        perm: Some(new.perm).filter(|_| new.kind != Kind::Symlink),
+        perm: (new.kind != Kind::Symlink).then_some(new.perm),
         uid: Some(new.uid),
         gid: Some(new.gid),
         atime: Some(SetTime::At(new.atime)),

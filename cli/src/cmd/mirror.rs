@@ -82,7 +82,7 @@ impl Operator for Console<'_> {
     }
 
     fn retrying(&self, error: &anyhow::Error, pause: Duration) {
-        print_error(self.global.output, &format!("{error:#}; the next attempt follows in {}", span(pause)), 1);
+        _ = print_error(self.global.output, &format!("{error:#}; the next attempt follows in {}", span(pause)), 1);
     }
 }
 

@@ -70,7 +70,7 @@ pub fn run(global: &Global, door: &Door, hosts: &[String]) -> anyhow::Result<Out
 fn report(format: Format, host: &str, state: &State) -> anyhow::Result<()> {
     let text = match state {
         State::Failed { error } => {
-            print_error(format, &format!("{host}: {error}"), 1);
+            _ = print_error(format, &format!("{host}: {error}"), 1);
             return Ok(());
         }
         State::Joined { node } => format!("Node '{node}' has joined the cluster.\n"),

@@ -61,7 +61,7 @@ pub fn append_line(path: &Path, line: &str) -> anyhow::Result<()> {
     if contents.last().is_some_and(|byte| *byte != b'\n') {
         contents.push(b'\n');
     }
-    contents.extend(line.bytes().chain([b'\n']));
+    contents.extend(line.bytes().chain(*b"\n"));
     write(path, &contents)
 }
 

@@ -5,7 +5,7 @@ use brickfs_common::attr::{Attr, Kind, SetTime, Timestamp};
 use brickfs_common::errno::Errno;
 use brickfs_common::locks::{LockKind, LockRange};
 use brickfs_mount::{Locking, UNKNOWN_ID};
-use fuser::{FileAttr, FileHandle, FileType, INodeNo, LockOwner, Owner, Request, TimeOrNow};
+use fuser::{FileAttr, FileHandle, FileType, INodeNo, LockOwner, LockType, Mode, Owner, Request, TimeOrNow};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Preferred size of I/O shown by stat(2), in bytes.
@@ -45,6 +45,20 @@ pub fn locking(
     Ok(Locking { ino: ino.0, handle: fh.0, owner: owner.0, range, kind, pid, waits })
 }
 
+/// The number that the kernel uses for a type of lock.
+pub fn lock_number(typ: LockType) -> i32 {
+    match typ {
+        LockType::Read => libc::F_RDLCK,
+        LockType::Write => libc::F_WRLCK,
+        LockType::Unlock => libc::F_UNLCK,
+    }
+}
+
+/// The bits of a mode or a umask.
+pub fn permissions(mode: Mode) -> u32 {
+    mode.bits().into()
+}
+
 /// An errno as fuser has it.
 pub fn fuse_errno(errno: Errno) -> fuser::Errno {
     fuser::Errno::from_i32(errno.0)
@@ -60,6 +74,19 @@ pub fn file_type(kind: Kind) -> FileType {
         Kind::Socket => FileType::Socket,
         Kind::CharDevice => FileType::CharDevice,
         Kind::BlockDevice => FileType::BlockDevice,
+    }
+}
+
+/// The reverse of `file_type`.
+pub fn kind_of(file_type: FileType) -> Kind {
+    match file_type {
+        FileType::RegularFile => Kind::File,
+        FileType::Directory => Kind::Directory,
+        FileType::Symlink => Kind::Symlink,
+        FileType::NamedPipe => Kind::Fifo,
+        FileType::Socket => Kind::Socket,
+        FileType::CharDevice => Kind::CharDevice,
+        FileType::BlockDevice => Kind::BlockDevice,
     }
 }
 

@@ -3,12 +3,12 @@
 //! They may wait for ever, so an upgrade cannot drain them, and no reply makes the kernel repeat one. They are *held* instead:
 //! cancelled at the servers and left unanswered, until this process or the next one runs them again.
 
-use super::convert::{caller, locking};
+use super::convert::{caller, lock_number, locking};
 use brickfs_client::signals::InterruptedLockWait;
 use brickfs_client::volume::Caller;
 use brickfs_common::errno::Errno;
 use brickfs_mount::{Fs, Locking};
-use fuser::{FileHandle, INodeNo, LockOwner, Request, RequestId};
+use fuser::{FileHandle, INodeNo, LockOwner, LockType, Request, RequestId};
 use futures::channel::oneshot;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -38,10 +38,11 @@ impl LockRequest {
         request: &Request,
         (ino, handle, owner): (INodeNo, FileHandle, LockOwner),
         range: [u64; 2],
-        (typ, pid): (i32, u32),
+        (typ, pid): (LockType, u32),
         is_flock: bool,
     ) -> LockRequest {
         let (Caller { uid, gid, pid: thread }, file) = (caller(request), [ino.0, handle.0, owner.0]);
+        let typ = lock_number(typ);
         LockRequest { unique: request.request_id().0, caller: [uid, gid, thread], file, range, typ, pid, is_flock }
     }
 

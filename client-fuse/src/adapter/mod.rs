@@ -35,8 +35,6 @@ use std::time::Duration;
 
 /// Readahead asked of the kernel in bytes.
 const READAHEAD_BYTES: u32 = 1 << 20;
-/// Asks the kernel to pass on syncfs(2) (protocol 7.47). fuser has no name for it yet.
-const FUSE_HAS_SYNCFS: InitFlags = InitFlags::from_bits_retain(1 << 44);
 
 /// A mounted volume.
 pub struct Mount {
@@ -92,6 +90,9 @@ impl Mount {
     }
 
     fn negotiate(&mut self, config: &mut KernelConfig) {
+        // fuser asks for both by default. The first is unsafe (see `async_dio`). The second changes the layout of setxattr
+        // requests, which must stay the same when another release takes the connection over.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO | InitFlags::FUSE_SETXATTR_EXT);
         // Not FUSE_ATOMIC_O_TRUNC: with it the kernel has a file truncated by open(O_RDONLY | O_TRUNC) before it finds
         // that the file is a program that runs, and refuses only then.
         let mut wanted = InitFlags::FUSE_PARALLEL_DIROPS
@@ -104,7 +105,7 @@ impl Mount {
             | InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP
             | InitFlags::FUSE_POSIX_LOCKS
             | InitFlags::FUSE_FLOCK_LOCKS
-            | FUSE_HAS_SYNCFS;
+            | InitFlags::FUSE_HAS_SYNCFS;
         wanted.set(InitFlags::FUSE_EXPORT_SUPPORT, self.file_handles.is_some());
         wanted.set(InitFlags::FUSE_NO_EXPORT_SUPPORT, self.file_handles.is_none());
         wanted.set(InitFlags::FUSE_ASYNC_DIO, self.async_dio);

@@ -8,8 +8,9 @@ use brickfs_common::locks::{HeldLock, LockKind, LockRange};
 use brickfs_mount::{Item, Listing, Opened, Told};
 use bytes::Bytes;
 use fuser::{
-    FileAttr, FileHandle, FopenFlags, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
+    FileAttr, FileHandle, FopenFlags, Generation, INodeNo, LockType, ReplyAttr, ReplyCopyFileRange, ReplyCreate,
+    ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyWrite, ReplyXattr,
 };
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
@@ -75,9 +76,16 @@ pub fn written(reply: ReplyWrite) -> impl Reply<u32> {
     }
 }
 
+pub fn copied(reply: ReplyCopyFileRange) -> impl Reply<u32> {
+    move |result: Result<u32, Errno>| match result {
+        Ok(count) => reply.copied(count.into()),
+        Err(errno) => reply.error(fuse_errno(errno)),
+    }
+}
+
 pub fn offset(reply: ReplyLseek) -> impl Reply<u64> {
     move |result: Result<u64, Errno>| match result {
-        Ok(found) => reply.offset(found as i64),
+        Ok(found) => reply.offset(found),
         Err(errno) => reply.error(fuse_errno(errno)),
     }
 }
@@ -109,12 +117,12 @@ pub fn in_the_way(reply: ReplyLock) -> impl Reply<Option<HeldLock>> {
     move |result: Result<Option<HeldLock>, Errno>| match result {
         Ok(Some(lock)) => {
             let typ = match lock.kind {
-                LockKind::Shared => libc::F_RDLCK,
-                LockKind::Exclusive => libc::F_WRLCK,
+                LockKind::Shared => LockType::Read,
+                LockKind::Exclusive => LockType::Write,
             };
             reply.locked(lock.range.first(), lock.range.last(), typ, lock.pid);
         }
-        Ok(None) => reply.locked(0, LockRange::END, libc::F_UNLCK, 0),
+        Ok(None) => reply.locked(0, LockRange::END, LockType::Unlock, 0),
         Err(errno) => reply.error(fuse_errno(errno)),
     }
 }
@@ -190,8 +198,7 @@ impl Listing for NamesPlus {
             None => (no_attr(item.ino, item.kind), Duration::ZERO),
         };
         let generation = item.attr.map_or(Generation(0), |(attr, _)| generation(item.ino, attr));
-        let ino = INodeNo(item.ino);
-        self.0.add(ino, item.offset, OsStr::from_bytes(item.name), &ttl, &attr, generation)
+        self.0.add(item.offset, OsStr::from_bytes(item.name), &ttl, &attr, generation)
     }
 
     fn finish(self: Box<Self>, result: Result<(), Errno>) {
@@ -202,8 +209,8 @@ impl Listing for NamesPlus {
     }
 }
 
-/// An entry without attributes. fuser has no way to leave the node id out; but with a size that cannot be,
-/// the kernel lists the name, takes no attributes (`fuse_invalid_attr`) and forgets the lookup that we count.
+/// An entry without attributes. The mount counts a lookup for every entry, so `add_without_attr` would leak the inode. With
+/// an impossible size, the kernel lists the name, takes no attributes (`fuse_invalid_attr`) and forgets that lookup.
 fn no_attr(ino: u64, kind: Kind) -> FileAttr {
     let t = SystemTime::UNIX_EPOCH;
     FileAttr {

@@ -1,6 +1,8 @@
 //! Decodes each FUSE request, and starts its operation.
 
-use super::convert::{caller, checked_caller, creator, fuse_errno, locking, set_time};
+use super::convert::{
+    caller, checked_caller, creator, fuse_errno, kind_of, lock_number, locking, permissions, set_time,
+};
 use super::lock_waits::LockRequest;
 use super::{Mount, PAUSE_XATTR, replies};
 use crate::snapshots::{DIRECTORY, ROOT_INO};
@@ -11,16 +13,16 @@ use brickfs_common::locks::LockRange;
 use brickfs_mount::{Creating, End, Told, Writing};
 use bytes::Bytes;
 use fuser::{
-    BsdFileFlags, CopyFileRangeFlags, FileHandle, Filesystem, FopenFlags, Forget, INodeNo, IoctlFlags, KernelConfig,
-    LockOwner, OpenFlags, Owner, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty,
-    ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request,
-    RequestId, StatxMask, TimeOrNow,
+    CopyFileRangeFlags, FallocateFlags, FileHandle, FileType, Filesystem, FopenFlags, Forget, INodeNo, IoctlFlags,
+    KernelConfig, LockOwner, LockType, Mode, OpenFlags, Owner, ReplyAttr, ReplyCopyFileRange, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyIoctl, ReplyLock, ReplyLseek, ReplyOpen,
+    ReplyStatfs, ReplyStatx, ReplyWrite, ReplyXattr, Request, RequestId, SecurityContext, StatxMask, Whence,
+    XattrFlags,
 };
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::time::SystemTime;
 
 fn bytes(text: &OsStr) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
@@ -84,15 +86,7 @@ impl Filesystem for Mount {
     }
 
     /// The kernel then uses `getattr`. fuser's default does the same, but logs a warning.
-    fn statx(
-        &self,
-        _req: &Request,
-        _ino: INodeNo,
-        _fh: Option<FileHandle>,
-        _flags: u32,
-        _mask: StatxMask,
-        reply: ReplyStatx,
-    ) {
+    fn statx(&self, _req: &Request, _ino: INodeNo, _fh: Option<FileHandle>, _mask: StatxMask, reply: ReplyStatx) {
         reply.error(fuser::Errno::ENOSYS);
         self.shifts.end_request();
     }
@@ -101,23 +95,14 @@ impl Filesystem for Mount {
         &self,
         req: &Request,
         ino: INodeNo,
-        mode: Option<u32>,
-        uid: Option<u32>,
-        gid: Option<u32>,
-        size: Option<u64>,
-        atime: Option<TimeOrNow>,
-        mtime: Option<TimeOrNow>,
-        _ctime: Option<SystemTime>,
+        changes: fuser::SetAttr,
         fh: Option<FileHandle>,
-        _crtime: Option<SystemTime>,
-        _chgtime: Option<SystemTime>,
-        _bkuptime: Option<SystemTime>,
-        _flags: Option<BsdFileFlags>,
         kill_suid_gid: bool,
         reply: ReplyAttr,
     ) {
+        let fuser::SetAttr { mode, uid, gid, size, atime, mtime, .. } = changes;
         let set = SetAttr {
-            perm: mode.map(|mode| mode & 0o7777),
+            perm: mode.map(permissions),
             uid,
             gid,
             size,
@@ -142,19 +127,21 @@ impl Filesystem for Mount {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        kind: FileType,
+        mode: Mode,
+        umask: Mode,
         rdev: u32,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let (entry, caller, name) = ((parent, name), creator(req, owner), bytes(name));
         self.add_name(entry, replies::entry(reply), async move |fs| {
-            let making = match Kind::from_mode(mode).ok_or(Errno::EINVAL)? {
+            let making = match kind_of(kind) {
                 Kind::File => Making::File { open: false, exclusive: true, truncate: false },
                 kind => Making::Record(kind, rdev),
             };
-            fs.make(caller, (parent.0, &name), (making, mode & 0o7777, umask)).await
+            fs.make(caller, (parent.0, &name), (making, permissions(mode), permissions(umask))).await
         });
     }
 
@@ -163,13 +150,15 @@ impl Filesystem for Mount {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         let entry = (parent, name);
-        let (caller, name, making) = (creator(req, owner), bytes(name), (Making::Directory, mode & 0o7777, umask));
+        let (caller, name, making) =
+            (creator(req, owner), bytes(name), (Making::Directory, permissions(mode), permissions(umask)));
         self.add_name(entry, replies::entry(reply), async move |fs| fs.make(caller, (parent.0, &name), making).await);
     }
 
@@ -183,7 +172,16 @@ impl Filesystem for Mount {
         self.change(parent, replies::empty(reply), async move |fs| fs.rmdir(caller, (parent.0, &name)).await);
     }
 
-    fn symlink(&self, req: &Request, parent: INodeNo, name: &OsStr, target: &Path, owner: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        req: &Request,
+        parent: INodeNo,
+        name: &OsStr,
+        target: &Path,
+        owner: Owner,
+        _labels: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         let entry = (parent, name);
         let (caller, name, making) = (creator(req, owner), bytes(name), Making::Symlink(bytes(target.as_os_str())));
         self.add_name(entry, replies::entry(reply), async move |fs| {
@@ -236,14 +234,16 @@ impl Filesystem for Mount {
         req: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let creating = Creating { parent: parent.0, perm: mode & 0o7777, umask, flags: flags | self.added_open_flags };
+        let (perm, umask) = (permissions(mode), permissions(umask));
+        let creating = Creating { parent: parent.0, perm, umask, flags: flags.0 | self.added_open_flags };
         let entry = (parent, name);
         let (caller, name, done) = (creator(req, owner), bytes(name), replies::created(reply, self.maps_direct_files));
         self.add_name(entry, done, async move |fs| fs.create(caller, &name, creating).await);
@@ -253,14 +253,16 @@ impl Filesystem for Mount {
         &self,
         req: &Request,
         parent: INodeNo,
-        mode: u32,
-        umask: u32,
-        flags: i32,
+        mode: Mode,
+        umask: Mode,
+        flags: OpenFlags,
         _kill_suid_gid: bool,
         owner: Owner,
+        _labels: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
-        let creating = Creating { parent: parent.0, perm: mode & 0o7777, umask, flags: flags | self.added_open_flags };
+        let (perm, umask) = (permissions(mode), permissions(umask));
+        let creating = Creating { parent: parent.0, perm, umask, flags: flags.0 | self.added_open_flags };
         let (caller, done) = (creator(req, owner), replies::created(reply, self.maps_direct_files));
         self.change(parent, done, async move |fs| fs.create_unnamed(caller, creating).await);
     }
@@ -323,14 +325,13 @@ impl Filesystem for Mount {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
-        pid: u32,
+        typ: LockType,
         reply: ReplyLock,
     ) {
         if self.is_in_snapshots(ino) {
             return self.answer(replies::in_the_way(reply), Ok(None));
         }
-        let (caller, locking) = (caller(req), locking((ino, fh, lock_owner), (start, end), typ, pid, false));
+        let (caller, locking) = (caller(req), locking((ino, fh, lock_owner), (start, end), lock_number(typ), 0, false));
         self.run(replies::in_the_way(reply), async move |fs| fs.test_lock(caller, locking?).await);
     }
 
@@ -342,7 +343,7 @@ impl Filesystem for Mount {
         lock_owner: LockOwner,
         start: u64,
         end: u64,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -356,7 +357,7 @@ impl Filesystem for Mount {
         ino: INodeNo,
         fh: FileHandle,
         lock_owner: LockOwner,
-        typ: i32,
+        typ: LockType,
         pid: u32,
         sleep: bool,
         reply: ReplyEmpty,
@@ -455,11 +456,13 @@ impl Filesystem for Mount {
         ino: INodeNo,
         name: &OsStr,
         value: &[u8],
-        flags: i32,
+        flags: XattrFlags,
         _position: u32,
+        _kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        let (caller, name, value) = (checked_caller(req), bytes(name), (Bytes::copy_from_slice(value), flags as u32));
+        let (caller, name, value) =
+            (checked_caller(req), bytes(name), (Bytes::copy_from_slice(value), flags.bits().cast_unsigned()));
         self.change(ino, replies::empty(reply), async move |fs| fs.set_xattr(caller, ino.0, name, Some(value)).await);
     }
 
@@ -496,11 +499,13 @@ impl Filesystem for Mount {
         fh: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let (caller, file) = (caller(req), (ino.0, fh.0));
-        self.run(replies::empty(reply), async move |fs| fs.fallocate(caller, file, (offset, length), mode).await);
+        self.run(replies::empty(reply), async move |fs| {
+            fs.fallocate(caller, file, (offset, length), mode.bits()).await
+        });
     }
 
     fn copy_file_range(
@@ -514,15 +519,15 @@ impl Filesystem for Mount {
         offset_out: u64,
         len: u64,
         flags: CopyFileRangeFlags,
-        reply: ReplyWrite,
+        reply: ReplyCopyFileRange,
     ) {
         // The kernel then reads and writes the data.
         if self.is_in_snapshots(ino_in) {
-            return self.answer(replies::written(reply), Err(Errno::EOPNOTSUPP));
+            return self.answer(replies::copied(reply), Err(Errno::EOPNOTSUPP));
         }
         let from = End { ino: ino_in.0, handle: fh_in.0, offset: offset_in };
         let (caller, to) = (caller(req), End { ino: ino_out.0, handle: fh_out.0, offset: offset_out });
-        self.run(replies::written(reply), async move |fs| {
+        self.run(replies::copied(reply), async move |fs| {
             if flags.is_empty() { fs.copy_range(caller, from, to, len).await } else { Err(Errno::EINVAL) }
         });
     }
@@ -554,8 +559,12 @@ impl Filesystem for Mount {
         });
     }
 
-    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: i64, whence: i32, reply: ReplyLseek) {
-        let caller = caller(req);
+    fn lseek(&self, req: &Request, ino: INodeNo, fh: FileHandle, offset: u64, whence: Whence, reply: ReplyLseek) {
+        let (caller, offset) = (caller(req), offset.cast_signed());
+        let whence = match whence {
+            Whence::Data => libc::SEEK_DATA,
+            Whence::Hole => libc::SEEK_HOLE,
+        };
         if let Some(node) = self.snapshot_node(ino) {
             return self.browse(replies::offset(reply), async move |it| it.seek(caller, &node, (offset, whence)).await);
         }

@@ -119,7 +119,7 @@ impl Listener {
 
     fn pass_on(&self, saved: &Saved, program: &OwnedFd, command: &UnixStream) -> anyhow::Result<Infallible> {
         let mut state = File::from(rustix::fs::memfd_create("brickfs-handover", MemfdFlags::CLOEXEC)?);
-        state.write_all(&postcard::to_stdvec(saved)?).context("cannot save the mount's state")?;
+        state.write_all(&postcard::to_vec(saved)?).context("cannot save the mount's state")?;
         self.worker.ask_for_successor([program.as_fd(), self.device.as_fd(), state.as_fd(), command.as_fd()])
     }
 }

@@ -35,7 +35,7 @@ fn the_state_of_version_1_is_read_whole() {
     let bytes = part("saved");
     let (saved, rest) = postcard::take_from_bytes::<Saved>(&bytes).unwrap();
     // The order of a map's entries may differ.
-    assert_eq!((rest.len(), postcard::to_stdvec(&saved).unwrap().len()), (0, bytes.len()));
+    assert_eq!((rest.len(), postcard::to_vec(&saved).unwrap().len()), (0, bytes.len()));
 
     let records = Records::new(Arc::new(RecordLog::open(memory("records"))));
     let (ledger, inheritance) = SharedLedger::inherit(memory("ledger"), 1);

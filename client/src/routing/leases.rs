@@ -44,7 +44,7 @@ impl Leases {
 
     /// Whether the next call asks for extended attributes.
     pub fn take_xattr_call(&self) -> bool {
-        self.xattr_calls.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
+        self.xattr_calls.try_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok()
     }
 
     pub fn local_opens(&self) -> MutexGuard<'_, LocalOpens> {

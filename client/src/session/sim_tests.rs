@@ -216,10 +216,10 @@ impl Sim {
         assert!(object.last_change < request, "{request} runs after {}", object.last_change);
         object.last_change = request;
         object.asked.remove(&request);
-        for member in 0..NODES {
+        for (member, state) in self.nodes.iter_mut().enumerate() {
             let is_member = SETS[usize::from(set)].iter().any(|n| node(*n) == node_id(member));
             if is_member {
-                self.nodes[member].results.entry(set).or_default().insert(request);
+                state.results.entry(set).or_default().insert(request);
             }
         }
     }

@@ -38,7 +38,7 @@ impl Terms {
         let recalled: HashSet<&LeaseKey> = known.recent.iter().take(overtaken_by).flatten().collect();
         let leases = grant.keys.into_iter().filter(|key| !recalled.contains(key)).map(|key| (set, key)).collect();
         // The server waits for a recall only until the end of the term that preceded it.
-        let until = Some(sent + grant.term.min(TERM)).filter(|_| grant.last_recall <= known.processed);
+        let until = (grant.last_recall <= known.processed).then(|| sent + grant.term.min(TERM));
         let event = until.filter(|_| until > known.until).map(|until| LeaseEvent::Term(set, until));
         known.until = known.until.max(until);
         (leases, event)

@@ -54,7 +54,8 @@ impl State {
         }
         let (now, circumstances) = (self.now(), self.circumstances());
         let (question, is_awaited) = self.writeback.permit.ask(|| self.host.random(), now, circumstances)?;
-        Some(self.announce(Some(question))).filter(|_| is_awaited)
+        let answered = self.announce(Some(question));
+        is_awaited.then_some(answered)
     }
 
     /// Tells all nodes the mount's status. Returns the wait for their answers.

@@ -7,7 +7,7 @@ use brickfs_common::locks::LockKind;
 
 /// The state as the next program gets it.
 fn hand_over(rig: &Rig) -> Vec<u8> {
-    rig.fs.hand_over(|handover| postcard::to_stdvec(&handover).unwrap()).unwrap()
+    rig.fs.hand_over(|handover| postcard::to_vec(&handover).unwrap()).unwrap()
 }
 
 fn take_over(saved: &Saved, state: &[u8], rig: Rig) -> Rig {

@@ -42,7 +42,7 @@ impl Job {
 
     /// Saves a position durably. The work before it must be durable already.
     pub fn save(&self, run: u64, position: &impl Serialize) {
-        let body = postcard::to_allocvec(&(run, self.with(|entry| entry.meter.counts()), position));
+        let body = postcard::to_vec(&(run, self.with(|entry| entry.meter.counts()), position));
         let write = |body: Vec<u8>| fs::replace(&self.file(), [&xxh3_64(&body).to_le_bytes(), &body[..]].concat());
         if let Err(error) = body.map_err(io::Error::other).and_then(write) {
             tracing::debug!(file = %self.file().display(), "cannot save the position of a job: {error}");

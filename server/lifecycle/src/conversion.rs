@@ -162,7 +162,7 @@ fn newest(mut records: Vec<Effect>) -> Vec<Effect> {
     records.sort_by_key(|record| record.position);
     let mut bytes = 0;
     let too_old = records.iter().rposition(|record| {
-        bytes += postcard::to_allocvec(record).map_or(0, |body| body.len() + 8);
+        bytes += postcard::to_vec(record).map_or(0, |body| body.len() + 8);
         bytes > KEPT_BYTES_MAX
     });
     records.split_off(too_old.map_or(0, |index| index + 1))

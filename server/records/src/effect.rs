@@ -522,7 +522,7 @@ mod tests {
             "1709010a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a01",
         ];
         let hex = |step: &Step| -> String {
-            postcard::to_allocvec(step).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
+            postcard::to_vec(step).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
         };
         assert_eq!(steps_of_replicas().iter().map(hex).collect::<Vec<_>>(), golden);
     }
@@ -569,7 +569,7 @@ mod tests {
         let steps = [steps_on_names(), steps_on_contents(), steps_of_transactions()].concat();
         assert_eq!(steps.len(), GOLDEN.len());
         for (number, (step, golden)) in steps.iter().zip(GOLDEN).enumerate() {
-            let bytes = postcard::to_allocvec(step).unwrap();
+            let bytes = postcard::to_vec(step).unwrap();
             assert_eq!(usize::from(bytes[0]), number, "{step}: a step keeps its number, and none is left out here");
             let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
             assert_eq!(hex, golden, "{step}");
@@ -586,7 +586,7 @@ mod tests {
             written: Some((5, 300)),
             aborted: true,
         };
-        let hex: String = postcard::to_allocvec(&outcome).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex: String = postcard::to_vec(&outcome).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(hex, "010a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0a0100010b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b020105ac0201");
     }
 }

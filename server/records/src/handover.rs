@@ -150,7 +150,7 @@ mod tests {
     use crate::effect::Step;
 
     fn hex(value: &impl Serialize) -> String {
-        postcard::to_allocvec(value).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
+        postcard::to_vec(value).unwrap().iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
     #[test]

@@ -225,7 +225,7 @@ fn append_spread(mut b: Vec<u8>, spread: &[(SetId, u32)]) -> Vec<u8> {
     let mut previous = 0;
     for (SetId(set), count) in spread {
         if spread.len() > PLAIN_SPREAD_MAX {
-            b = postcard::to_extend(&(set.wrapping_sub(previous), count), b).expect("a vector takes any two numbers");
+            postcard::to_extend(&(set.wrapping_sub(previous), count), &mut b).expect("a vector takes any two numbers");
             previous = *set;
         } else {
             b.extend_from_slice(&set.to_le_bytes());

@@ -51,7 +51,7 @@ impl Record {
 
     /// The same. An intent that is not synced is followed by the number of its set's last power loss.
     pub fn step_with(&self, gfid: Gfid, unsynced_in: Option<u64>) -> Result<Step, Errno> {
-        let mut value = postcard::to_allocvec(self).map_err(|_| Errno::EIO)?;
+        let mut value = postcard::to_vec(self).map_err(|_| Errno::EIO)?;
         value.extend(unsynced_in.into_iter().flat_map(u64::to_le_bytes));
         Ok(Step::Xattr { gfid: gfid.0, name: STRIPE_XATTR.to_vec(), value: Some(value) })
     }

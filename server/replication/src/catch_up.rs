@@ -290,7 +290,7 @@ impl HealPlan {
                 // The answer has a `Touch` key only for a directory.
                 let lacks_names = healed.contains(&Key::Touch { gfid })
                     && healed.contains(&Key::Data { gfid, start: 0, end: TO_END });
-                self.lacking.extend(Some(gfid).filter(|_| lacks_names && self.full.is_none()));
+                self.lacking.extend((lacks_names && self.full.is_none()).then_some(gfid));
                 // The contents of a directory that the heal has removed.
                 self.add(healed.iter().filter(|key| matches!(key, Key::Object { .. }) && *key != object));
                 self.dirty.remove(object);

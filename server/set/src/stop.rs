@@ -123,7 +123,7 @@ mod tests {
         assert_eq!(encoded(Stop::Redirect(SetId(3))), (7, Some(Errno::EIO), Some(SetId(3))));
         for retry in [Retry::NotPrimary, Retry::Unavailable, Retry::Unconfirmed] {
             assert_eq!(encoded(retry.into()), (7, Some(Errno::EHOSTDOWN), None));
-            let bytes = postcard::to_allocvec(&Stop::Retry(retry)).unwrap();
+            let bytes = postcard::to_vec(&Stop::Retry(retry)).unwrap();
             assert_eq!(postcard::from_bytes(&bytes), Ok(112_i32));
             assert_eq!(postcard::from_bytes(&bytes), Ok(Stop::UNAVAILABLE));
         }

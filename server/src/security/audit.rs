@@ -285,7 +285,7 @@ impl Files {
 
 /// Ends a line that a crash has cut; answers the bytes written.
 fn end_last_line(file: &mut File, bytes: u64) -> io::Result<u64> {
-    let mut last = [b'\n'];
+    let mut last = *b"\n";
     if bytes > 0 {
         file.seek(SeekFrom::Start(bytes - 1))?;
         file.read_exact(&mut last)?;

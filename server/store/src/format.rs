@@ -96,7 +96,7 @@ pub fn note_layout(brick_dir: &Path, map: &VolumeMap) -> anyhow::Result<()> {
     let dot = brick_dir.join(DOT_DIR);
     let (mut file, _lock) = read_for_update(&dot)?;
     let retired: Vec<SetId> = map.sets.iter().filter(|set| set.is_retired()).map(|set| set.id).collect();
-    let digest = crc32c::crc32c(&postcard::to_allocvec(&(&map.layout.runs, retired, map.has_moves()))?);
+    let digest = crc32c::crc32c(&postcard::to_vec(&(&map.layout.runs, retired, map.has_moves()))?);
     let layout = NotedLayout { generation: map.layout.generation, digest };
     match file.layout {
         Some(noted) if noted.digest == digest => return Ok(()),

@@ -302,7 +302,7 @@ impl EffectLog {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         buffer.extend_from_slice(&[0u8; 8]);
-        let mut buffer = postcard::to_extend(effect, buffer).map_err(|_| Errno::EIO)?;
+        postcard::to_extend(effect, &mut buffer).map_err(|_| Errno::EIO)?;
         let length = (buffer.len() - 8) as u32;
         let end = self.end.after(self.generation, &buffer[8..]);
         buffer[..4].copy_from_slice(&length.to_le_bytes());

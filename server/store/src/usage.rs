@@ -204,11 +204,11 @@ impl UsageLedger {
             None => (&self.totals, None),
         };
         let stored = Stored { totals: totals.clone(), sparse: None };
-        let mut file = postcard::to_extend(&stored, vec![FILE_VERSION]).unwrap_or_default();
+        let mut file = postcard::to_vec(&(FILE_VERSION, &stored)).unwrap_or_default();
         if is_closing && self.changed.is_empty() {
             let sparse = self.sparse.iter().map(|(gfid, bytes)| (gfid.0, *bytes)).collect();
             let unmapped = self.unmapped.iter().map(|(gfid, known)| (gfid.0, *known)).collect();
-            file = postcard::to_extend(&Closed { recount, sparse, unmapped }, file).unwrap_or_default();
+            file.extend(postcard::to_vec(&Closed { recount, sparse, unmapped }).unwrap_or_default());
         }
         file.extend(crc32c::crc32c(&file).to_le_bytes());
         file
@@ -440,7 +440,7 @@ mod tests {
     #[test]
     fn the_totals_of_release_0_3_0_are_only_an_estimate() {
         let stored = Stored { totals: [(1, Usage { bytes: 8_192, inodes: 1 })].into(), sparse: Some(Vec::new()) };
-        let mut file = postcard::to_extend(&stored, vec![FILE_VERSION]).unwrap();
+        let mut file = postcard::to_vec(&(FILE_VERSION, &stored)).unwrap();
         file.extend(crc32c::crc32c(&file).to_le_bytes());
         let ledger = UsageLedger::new(&file, true);
         assert!(ledger.is_recounting() && *ledger.totals() == stored.totals);

@@ -29,7 +29,7 @@ pub fn resets(map: &VolumeMap) -> u64 {
 }
 
 fn hash(value: &impl Serialize) -> u64 {
-    xxh3_64(&postcard::to_allocvec(value).unwrap_or_default())
+    xxh3_64(&postcard::to_vec(value).unwrap_or_default())
 }
 
 /// The checkpoints of one job.
@@ -72,7 +72,7 @@ impl Checkpoints {
     /// Saves a position, unless the set's `life` is over. No failure that keeps the run may undo the work before it.
     pub fn save(&mut self, site: Site<'_>, life: u64, position: &impl Serialize) {
         (self.work, self.last) = (0, Instant::now());
-        let value = postcard::to_allocvec(&(self.run.to_le_bytes(), position)).ok();
+        let value = postcard::to_vec(&(self.run.to_le_bytes(), position)).ok();
         let step = Step::Xattr { gfid: Gfid::ROOT.0, name: self.xattr.to_vec(), value };
         let is_supported = site.volume.world().cluster_version() >= CLUSTER_VERSION_0_4;
         let saved = site.with(|engine, now| match is_supported && engine.life() == life {

@@ -173,8 +173,8 @@ fn a_scan_does_not_delete_a_file_without_a_name_that_it_cannot_examine() {
         stage.run(write_sync(file, 0, b"data"));
         stage.create((ROOT, "last"));
         stage.rest();
-        for node in 0..2 {
-            stage.cluster.nodes[node].disks.as_operator(|| fs::remove_file(brick_path(node, 0).join("file"))).unwrap();
+        for (number, node) in stage.cluster.nodes[..2].iter().enumerate() {
+            node.disks.as_operator(|| fs::remove_file(brick_path(number, 0).join("file"))).unwrap();
         }
         let query = stage.hold(to_backup!(Compare { .. }));
         stage.scan(0);

@@ -1,7 +1,7 @@
 //! The operations of the checker, and how they are chosen.
 
 use super::oracle::Oracle;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 
 /// Largest file.

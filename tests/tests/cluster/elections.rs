@@ -8,7 +8,7 @@ use brickfs_tests::command_stream::CommandStream;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::nodes::{Nodes, VOLUME, name_of};
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::json;
 use std::time::{Duration, Instant};
 

@@ -8,7 +8,7 @@ use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::{Need, find_program};
 use brickfs_tests::process::find_processes;
 use brickfs_tests::run::{Ran, program, project_dir, run};
-use rand::Rng as _;
+use rand::RngExt as _;
 use serde_json::Value;
 use std::fs;
 use std::net::TcpListener;

@@ -8,7 +8,7 @@ use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::needs::{Need, is_soak};
 use brickfs_tests::nodes::Nodes;
 use brickfs_tests::powered_nodes::PoweredNodes;
-use rand::Rng as _;
+use rand::RngExt as _;
 
 const NEEDS: &[Need] = &[
     Need::Root,

@@ -7,7 +7,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::is_soak;
 use brickfs_tests::nodes::{Place, VOLUME};
 use brickfs_tests::site::Machine;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;

@@ -12,7 +12,7 @@ use brickfs_tests::wire::{
     ADMIN, Answer, Connection, SESSION, Session, block_on, framed, hello, memory_below, message,
 };
 use bytes::Bytes;
-use rand::RngCore as _;
+use rand::Rng as _;
 use std::fs;
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixStream;

@@ -6,7 +6,7 @@ use brickfs_tests::at::At as _;
 use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::needs::{MOUNT, is_soak};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rustix::fs::{Gid, Mode, Timespec, Timestamps, Uid};
 use std::fs::{self, File};

@@ -13,7 +13,7 @@ use brickfs_tests::postgres::Postgres;
 use brickfs_tests::run::run;
 use brickfs_tests::sqlite::Sqlite;
 use brickfs_tests::watchdog;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -10,7 +10,7 @@ use brickfs_tests::case::{Case, case, say};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::load::{Progress, run_under_faults};
 use brickfs_tests::needs::{MOUNT, is_soak};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::collections::BTreeMap;
 use std::fs;

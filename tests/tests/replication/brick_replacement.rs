@@ -11,7 +11,7 @@ use brickfs_tests::nodes::{Nodes, brick_on, name_of};
 use brickfs_tests::run::{run, shell};
 use brickfs_tests::tree::{Detail, Tree, change_tree, make_tree};
 use brickfs_tests::workers::{Workers, all_is_there, stage_files};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rustix::process::Signal;
 use serde_json::Value;
 use std::collections::BTreeMap;

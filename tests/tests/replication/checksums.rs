@@ -10,7 +10,7 @@ use brickfs_tests::nodes::Nodes;
 use brickfs_tests::run::shell;
 use brickfs_tests::scrub::{Scrub, flip, is_covered, total};
 use brickfs_tests::site::errno;
-use rand::RngCore as _;
+use rand::Rng as _;
 use serde_json::{Value, json};
 use std::fs;
 use std::path::PathBuf;

@@ -7,7 +7,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::CUTS;
 use brickfs_tests::net::Net;
 use brickfs_tests::nodes::{Nodes, name_of};
-use rand::RngCore as _;
+use rand::Rng as _;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::time::{Duration, Instant};

@@ -8,7 +8,7 @@ use brickfs_tests::mount::Mount;
 use brickfs_tests::needs::MOUNT;
 use brickfs_tests::nodes::{Nodes, name_of};
 use brickfs_tests::scrub::flip;
-use rand::RngCore as _;
+use rand::Rng as _;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::time::Duration;

@@ -8,7 +8,7 @@ use brickfs_tests::close::close;
 use brickfs_tests::copies::Copies;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::{MOUNT, is_soak};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::fs::{self, File, FileTimes};
 use std::io::{Read as _, Write as _};

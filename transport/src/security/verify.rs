@@ -19,6 +19,7 @@ use std::fmt;
 use std::sync::{Arc, LazyLock};
 
 /// What TLS is made of; the same for all, and not the process-wide default that somebody else may set.
+#[expect(deprecated, reason = "ring lacks only post-quantum key exchange; the alternative is a large C library")]
 pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| Arc::new(ring::default_provider()));
 
 fn algorithms() -> WebPkiSupportedAlgorithms {

@@ -4,6 +4,7 @@ use super::unpack::{self, EndMarker};
 use super::{compression, platform};
 use crate::tree::{Kind, Progress, TreeWriter, open_inside};
 use anyhow::{Context as _, bail, ensure};
+use digest_io::IoWrapper;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 use std::ffi::OsStr;
@@ -35,9 +36,9 @@ impl Blob {
     fn open(&self, layout: &Path) -> anyhow::Result<File> {
         let mut file = open_inside(layout, &self.path)?;
         if let Some(expected) = &self.sha256 {
-            let mut hasher = Sha256::new();
+            let mut hasher = IoWrapper(Sha256::new());
             io::copy(&mut file, &mut hasher)?;
-            ensure!(format!("{:x}", hasher.finalize()) == *expected, "it is damaged: its checksum does not match");
+            ensure!(hex::encode(hasher.0.finalize()) == *expected, "it is damaged: its checksum does not match");
             file.rewind()?;
         }
         Ok(file)

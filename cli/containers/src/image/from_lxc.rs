@@ -67,7 +67,7 @@ impl LxcRoot {
                 value[3] = 2; // the revision
             } else if name.starts_with("system.posix_acl_") {
                 // A 4-byte version, then entries of tag (2 bytes), permissions (2) and ID (4).
-                for entry in value.get_mut(4..).unwrap_or_default().chunks_exact_mut(8) {
+                for entry in value.get_mut(4..).unwrap_or_default().as_chunks_mut::<8>().0 {
                     let tag = u16::from_le_bytes([entry[0], entry[1]]);
                     let id = u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]);
                     if tag == ACL_USER || tag == ACL_GROUP {

@@ -6,7 +6,7 @@ use super::*;
 use brickfs_common::fop::PIECE_BYTES;
 use brickfs_common::ids::{Gfid, SetId};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::collections::VecDeque;
 
 const INO: u64 = 7;

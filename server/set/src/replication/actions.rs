@@ -187,7 +187,7 @@ fn encode_results(
     let mut results = state.results().of_set(set);
     results.retain(|result| is_wanted(result.position));
     let leased: Vec<[u8; 16]> = state.results().leased_clients().iter().map(|client| client.0).collect();
-    postcard::to_allocvec(&(results, leased)).map(Bytes::from).map_err(|_| Errno::EPROTO)
+    postcard::to_vec(&(results, leased)).map(Bytes::from).map_err(|_| Errno::EPROTO)
 }
 
 /// Logs and stores the results of another replica. One that is known here stays as it is.

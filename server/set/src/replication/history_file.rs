@@ -23,7 +23,7 @@ pub struct HistoryFile {
 }
 
 fn encode(history: &History) -> io::Result<Vec<u8>> {
-    let mut body = postcard::to_allocvec(&(VERSION, history)).map_err(io::Error::other)?;
+    let mut body = postcard::to_vec(&(VERSION, history)).map_err(io::Error::other)?;
     body.resize(body.len().max(FILE_BYTES - 4), 0);
     Ok([&crc32c::crc32c(&body).to_le_bytes()[..], &body].concat())
 }

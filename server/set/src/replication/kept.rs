@@ -66,7 +66,7 @@ impl Replica {
         }
         // This ends the effects that are carried over: see `LogReading::is_carried_over`.
         kept.push(record(mark, Note::Mark(mark)));
-        let bytes = |record: &Effect| postcard::to_allocvec(record).map_or(0, |bytes| bytes.len());
+        let bytes = |record: &Effect| postcard::to_vec(record).map_or(0, |bytes| bytes.len());
         // The answer to a heal can list more names than one record holds.
         let fits = |kept: &[Effect]| kept.iter().map(bytes).sum::<usize>() <= KEPT_BYTES_MAX;
         let is_too_long = |record: &Effect| bytes(record) as u64 > RECORD_MAX_BYTES;

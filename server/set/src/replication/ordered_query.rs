@@ -208,6 +208,6 @@ pub(super) fn answer(
     }
     let states = describe(engine.store(), keys);
     if let Some(replica) = engine.replica() {
-        replica.tell(from, reply(postcard::to_allocvec(&states).ok().map(Bytes::from)));
+        replica.tell(from, reply(postcard::to_vec(&states).ok().map(Bytes::from)));
     }
 }

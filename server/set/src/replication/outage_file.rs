@@ -14,7 +14,8 @@ const VERSION: u8 = 1;
 /// Stores the outage of a primary whose power loss is about to count as made good.
 pub(super) fn save(engine: &SetEngine) {
     let Some(outage) = engine.replica().and_then(|replica| replica.member.outage()) else { return };
-    let saved = postcard::to_extend(outage, vec![VERSION]).map_err(std::io::Error::other).and_then(|mut bytes| {
+    let mut bytes = vec![VERSION];
+    let saved = postcard::to_extend(outage, &mut bytes).map_err(std::io::Error::other).and_then(|()| {
         bytes.extend(crc32c::crc32c(&bytes).to_le_bytes());
         fs::replace(&engine.store.path().join(DOT_DIR).join(FILE), bytes)
     });

@@ -58,7 +58,7 @@ impl Past {
         is_whole.then(|| Past {
             epoch: u64::from_le_bytes(*epoch),
             in_sync: u64::from_le_bytes(*in_sync),
-            with: ids.chunks_exact(ID_BYTES).filter_map(BrickId::from_slice).collect(),
+            with: ids.as_chunks::<ID_BYTES>().0.iter().copied().map(BrickId).collect(),
         })
     }
 

@@ -40,8 +40,8 @@ pub fn encode_with_damage(
     data: Option<&Bytes>,
 ) -> Result<Bytes, Errno> {
     let head = match damaged {
-        [] => postcard::to_allocvec(&(effect, mtime)),
-        _ => postcard::to_allocvec(&(effect, mtime, damaged)),
+        [] => postcard::to_vec(&(effect, mtime)),
+        _ => postcard::to_vec(&(effect, mtime, damaged)),
     };
     let head = head.map_err(|_| Errno::EIO)?;
     let length = u32::try_from(head.len()).map_err(|_| Errno::EFBIG)?;
@@ -79,17 +79,17 @@ pub fn encode_message(message: &Message) -> Result<(Vec<u8>, Spliced), Errno> {
     let (head, beside) = match message {
         Message::ToMember(stream, ToMember::Apply { effect, is_dropped, acked }) => {
             let apply = ToMember::Apply { effect: without_payload(effect), is_dropped: *is_dropped, acked: *acked };
-            (postcard::to_allocvec(&Message::ToMember(*stream, apply)), effect.payload.clone())
+            (postcard::to_vec(&Message::ToMember(*stream, apply)), effect.payload.clone())
         }
         Message::Forwarded(forwarded) => {
             let head = Forwarded { effect: without_payload(&forwarded.effect), ..forwarded.clone() };
-            (postcard::to_allocvec(&Message::Forwarded(head)), forwarded.effect.payload.clone())
+            (postcard::to_vec(&Message::Forwarded(head)), forwarded.effect.payload.clone())
         }
         Message::ToMember(stream, ToMember::Heal { position, key, content }) => {
             let heal = ToMember::Heal { position: *position, key: key.clone(), content: none };
-            (postcard::to_allocvec(&Message::ToMember(*stream, heal)), content.clone().into())
+            (postcard::to_vec(&Message::ToMember(*stream, heal)), content.clone().into())
         }
-        other => (postcard::to_allocvec(other), none.into()),
+        other => (postcard::to_vec(other), none.into()),
     };
     Ok((head.map_err(|_| Errno::EPROTO)?, beside))
 }
@@ -153,7 +153,7 @@ mod tests {
         assert!(data.is_unique());
         received::register(&mut data, 0, || false);
         let kept = encode_payload(&effect(), None, Some(&data)).unwrap();
-        assert!(postcard::to_allocvec(&kept) == postcard::to_allocvec(copied.front()));
+        assert!(postcard::to_vec(&kept) == postcard::to_vec(copied.front()));
         assert_eq!(without_data(kept.front()), without_data(copied.front()));
         assert_eq!(kept.into_buf().last_ref().as_ptr(), data.as_ptr());
     }

@@ -152,7 +152,7 @@ pub(super) fn tell_seen(
     let here = see(engine, part);
     let Some(tell) = engine.replica().and_then(|replica| replica.teller(from)) else { return };
     let answer = move |seen: Option<Seen>| {
-        let content = seen.and_then(|seen| postcard::to_allocvec(&seen).ok()).map(Bytes::from);
+        let content = seen.and_then(|seen| postcard::to_vec(&seen).ok()).map(Bytes::from);
         tell(Message::ToPrimary(stream, ToPrimary::Compared { number, content }));
     };
     match here {

@@ -19,7 +19,7 @@ const ATTACHED: u8 = 0xab;
 
 /// Puts an explanation before the state that a heal sends.
 fn attach(absence: Absence, state: Bytes) -> Bytes {
-    postcard::to_extend(&absence, vec![ATTACHED]).map(|head| [&head[..], &state[..]].concat().into()).unwrap_or(state)
+    postcard::to_vec(&(ATTACHED, absence)).map(|head| [&head[..], &state[..]].concat().into()).unwrap_or(state)
 }
 
 /// Undoes `attach`. Anything else is left to the store, which refuses what it cannot decode.

@@ -110,8 +110,8 @@ fn that_a_loss_of_power_is_made_good_stands_in_the_log_before_a_reply_goes() {
 #[test]
 fn a_report_of_a_release_without_the_last_acked_position_decodes() {
     let report = Journal::default().report();
-    let bytes = postcard::to_allocvec(&report).unwrap();
-    let added = postcard::to_allocvec(&report.last_acked).unwrap().len();
+    let bytes = postcard::to_vec(&report).unwrap();
+    let added = postcard::to_vec(&report.last_acked).unwrap().len();
     for missing in [added, 2 * added] {
         assert_eq!(postcard::from_bytes(&bytes[..bytes.len() - missing]), Ok(report.clone()));
     }

@@ -8,7 +8,7 @@
 
 use crate::security::grants::Grant;
 use aes::Aes128;
-use aes::cipher::{BlockDecrypt as _, BlockEncrypt as _, KeyInit as _};
+use aes::cipher::{BlockCipherDecrypt as _, BlockCipherEncrypt as _, KeyInit as _};
 use brickfs_common::cluster::fleet_rights::FleetRights;
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::VolumeNews;

@@ -198,7 +198,7 @@ impl Asker {
             volume: id(&of.volume.0),
             set: u32::from(of.set.id.0),
             brick: id(&brick.0),
-            question: postcard::to_allocvec(&question)?.into(),
+            question: postcard::to_vec(&question)?.into(),
         };
         let (sender, receiver) = mpsc::sync_channel(1);
         self.runtime.spawn(async move { drop(sender.send(send(client, request).await)) });

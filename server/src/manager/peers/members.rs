@@ -149,8 +149,8 @@ impl Peers {
 fn encode(message: &MemberMessage) -> Result<Frame, Errno> {
     let envelope: Envelope = (FORM_VERSION, message.volume.0, message.set, message.from.0, message.to.0);
     let (said, beside) = encode_message(&message.message)?;
-    let head = Vec::with_capacity(size_of::<Envelope>() + said.len());
-    let mut head = postcard::to_extend(&envelope, head).map_err(|_| Errno::EPROTO)?;
+    let mut head = Vec::with_capacity(size_of::<Envelope>() + said.len());
+    postcard::to_extend(&envelope, &mut head).map_err(|_| Errno::EPROTO)?;
     head.extend_from_slice(&said);
     let is_passed_on = matches!(&message.message, Message::Forwarded(forwarded) if forwarded.primary != message.from);
     let expires = is_passed_on.then(|| Instant::now() + PASSED_ON_WAIT_MAX);

@@ -100,7 +100,7 @@ impl Reach {
         // Both are less than the lease, so that detection does not lengthen a failover.
         let lease = Duration::from_millis(lease_ms);
         let (lost_after, still_after) = (LOST_AFTER_MIN.max(lease * 5 / 8), STILL_AFTER.max(lease * 3 / 4));
-        let serving = Some(own).filter(|_| self.own_silence(now) < still_after);
+        let serving = (self.own_silence(now) < still_after).then_some(own);
         let mut heard = Heard { heard: serving.into_iter().collect(), ..Heard::default() };
         for node in members.into_iter().filter(|node| *node != own) {
             let seen = self.nodes.get(&node);

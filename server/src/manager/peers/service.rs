@@ -124,7 +124,7 @@ impl Cluster for ClusterService {
             tokio::task::spawn_blocking(move || answer_any(&host, &state, (volume, set, brick), question)).await;
         let answer = answer.map_err(|_| Status::internal("the request failed inside brickd; see its log"))?;
         let told = answer.map_err(|errno| format!("the brick is unavailable: {errno}"));
-        let told = told.and_then(|answer| postcard::to_allocvec(&answer).map_err(|error| error.to_string()));
+        let told = told.and_then(|answer| postcard::to_vec(&answer).map_err(|error| error.to_string()));
         Ok(Response::new(match told {
             Ok(answer) => HealReply { refusal: String::new(), answer: answer.into() },
             Err(refusal) => HealReply { refusal, ..HealReply::default() },

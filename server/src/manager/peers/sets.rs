@@ -124,6 +124,6 @@ fn encode(number: u64, reply: Result<PeerReply, Stop>) -> Frame {
 }
 
 fn frame_of(said: &impl serde::Serialize) -> Option<Frame> {
-    let head = postcard::to_allocvec(said).ok().filter(|head| head.len() <= WIRE_MAX_BYTES)?;
+    let head = postcard::to_vec(said).ok().filter(|head| head.len() <= WIRE_MAX_BYTES)?;
     Some(Frame { head: head.into(), ..Frame::default() })
 }

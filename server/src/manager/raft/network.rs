@@ -112,6 +112,7 @@ impl RaftNetworkFactory<Types> for Network {
 type CallError<E> = RPCError<NodeId, EmptyNode, RaftError<NodeId, E>>;
 
 impl Connection {
+    #[expect(clippy::result_large_err, reason = "openraft prescribes the type")]
     async fn call<R: DeserializeOwned, E: std::error::Error + DeserializeOwned>(
         &self,
         call: RaftCall,

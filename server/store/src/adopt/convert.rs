@@ -45,7 +45,7 @@ pub struct Converter<'a> {
 /// Stores the mtime of a directory before its entries change, unless an earlier run has.
 pub fn save_mtime(dir: &Object<'_>) -> anyhow::Result<()> {
     if dir.xattr(MTIME_XATTR)?.is_none() {
-        dir.set_xattr(MTIME_XATTR, &postcard::to_allocvec(&timestamp(dir.stat.stx_mtime))?)?;
+        dir.set_xattr(MTIME_XATTR, &postcard::to_vec(&timestamp(dir.stat.stx_mtime))?)?;
     }
     Ok(())
 }

@@ -104,7 +104,7 @@ impl Directory {
     }
 
     pub fn encode(&self, place: &str, value: &impl Serialize) -> Result<Vec<u8>, Errno> {
-        Ok(self.seal(place, &postcard::to_stdvec(value).map_err(|_| Errno::EINVAL)?))
+        Ok(self.seal(place, &postcard::to_vec(value).map_err(|_| Errno::EINVAL)?))
     }
 
     pub fn decode<T: DeserializeOwned>(&self, place: &str, bytes: &[u8]) -> Option<T> {

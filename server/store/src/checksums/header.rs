@@ -257,7 +257,7 @@ impl Header {
             Ok(_) | Err(Errno::ENOSPC) => {}
             Err(error) => return Err(error),
         }
-        let stamp = postcard::to_stdvec(&(VERSION, id, generation)).map_err(|_| Errno::EINVAL)?;
+        let stamp = postcard::to_vec(&(VERSION, id, generation)).map_err(|_| Errno::EINVAL)?;
         fs::fsetxattr(&self.dir.dot, STAMP_XATTR, &stamp).map_err(errno)?;
         self.synced = generation;
         Ok(())

@@ -42,7 +42,7 @@ pub fn run(image: &Path, gfid: Gfid, pieces: &[(u64, Bytes)], size_max: u64, res
         length => Some(buffer[..length?].to_vec()),
     };
     let times = [(stat.st_atime, stat.st_atime_nsec), (stat.st_mtime, stat.st_mtime_nsec)];
-    let record = postcard::to_stdvec(&Attributes { gfid, size_max, times, capability }).map_err(|_| Errno::EINVAL)?;
+    let record = postcard::to_vec(&Attributes { gfid, size_max, times, capability }).map_err(|_| Errno::EINVAL)?;
     fs::replace(&image.join(RECORD), record)?;
     let written = pieces.iter().try_for_each(|(offset, data)| {
         // Only a write of the whole block replaces one that cannot be read.

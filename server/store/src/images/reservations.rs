@@ -69,7 +69,7 @@ impl Reservations {
             return Ok(());
         }
         let stored: Stored = self.iter().map(|(gfid, range)| (gfid.0, range)).collect();
-        let bytes = postcard::to_allocvec(&stored).map_err(io::Error::other)?;
+        let bytes = postcard::to_vec(&stored).map_err(io::Error::other)?;
         fs::replace(&image.join(FILE), [&crc32c::crc32c(&bytes).to_le_bytes()[..], &bytes[..]].concat())
     }
 

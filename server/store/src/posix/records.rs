@@ -40,7 +40,7 @@ pub fn read_dir_handle(text: &[u8]) -> Option<(Gfid, Vec<u8>)> {
 }
 
 fn write(record: &impl serde::Serialize) -> Vec<u8> {
-    let plain = postcard::to_stdvec(record).expect("records hold nothing that postcard cannot write");
+    let plain = postcard::to_vec(record).expect("records hold nothing that postcard cannot write");
     let mut text = vec![VERSION];
     for byte in plain {
         match byte {

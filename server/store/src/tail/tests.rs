@@ -107,7 +107,7 @@ fn a_brick_that_older_releases_may_open_has_no_tail() {
 fn a_brick_that_older_releases_may_open_has_plain_checksums() {
     let mut brick = Brick::before_upgrade();
     brick.store.turn_log(&[effect(0)]).unwrap();
-    let (segment, body) = (fs::read(path("log/1")).unwrap(), postcard::to_allocvec(&effect(0)).unwrap());
+    let (segment, body) = (fs::read(path("log/1")).unwrap(), postcard::to_vec(&effect(0)).unwrap());
     assert_eq!(segment[HEADER_BYTES as usize + 4..][..4], crc32c::crc32c(&body).to_le_bytes());
 }
 

@@ -90,7 +90,7 @@ impl Open {
             Request::Rest(offset) if offset < self.batch.len() => offset,
             Request::Rest(_) => return Err(Errno::EAGAIN),
             Request::Batch(query) => {
-                self.batch = postcard::to_allocvec(&self.exporter.answer(query)?).map_err(|_| Errno::EPROTO)?.into();
+                self.batch = postcard::to_vec(&self.exporter.answer(query)?).map_err(|_| Errno::EPROTO)?.into();
                 0
             }
         };

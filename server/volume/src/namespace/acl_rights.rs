@@ -26,7 +26,7 @@ pub fn read(store: &mut dyn BrickStore, gfid: &Gfid) -> Result<PeerReply, Errno>
 pub fn rights_of(acl: &[u8], who: u32, gid: u32) -> u32 {
     let (mut mask, mut user, mut groups, mut other) = (0o7, None, None, 0);
     let may_be_in = |group: u32| if who == NOBODY { group == NOBODY } else { group != 0 };
-    for entry in acl.get(HEADER_BYTES..).unwrap_or_default().chunks_exact(8) {
+    for entry in acl.get(HEADER_BYTES..).unwrap_or_default().as_chunks::<8>().0 {
         let (rights, id) = (u32::from(entry[2] & 0o7), u32::from_le_bytes([entry[4], entry[5], entry[6], entry[7]]));
         match u16::from_le_bytes([entry[0], entry[1]]) {
             USER if id == who => user = Some(rights),

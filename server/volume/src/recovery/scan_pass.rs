@@ -239,7 +239,7 @@ impl<'a> SetScan<'a> {
             position.after = visit.last_name().to_vec();
         }
         progress.left.extend(self.retries.iter().cloned());
-        if !postcard::to_allocvec(&progress.left).is_ok_and(|left| left.len() <= SAVED_LEFT_BYTES.get()) {
+        if !postcard::to_vec(&progress.left).is_ok_and(|left| left.len() <= SAVED_LEFT_BYTES.get()) {
             (progress.left, progress.is_incomplete) = (BTreeSet::new(), true);
         }
         checkpoints.save(self.site, self.life, &(progress, position));

@@ -8,7 +8,7 @@ use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::needs::BTRFS;
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::{program, shell};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};

@@ -5,7 +5,7 @@ use anyhow::ensure;
 use brickfs_tests::at::At as _;
 use brickfs_tests::close::close;
 use brickfs_tests::locks::{self, Lock, is_refused};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -121,7 +121,7 @@ pub struct Reader<'a> {
 impl Worker for Reader<'_> {
     fn step(&mut self, rng: &mut StdRng) -> anyhow::Result<()> {
         let root = self.roots[rng.random_range(0..2)];
-        self.residents.0.choose_multiple(rng, 3).try_for_each(|resident| resident.check(root))
+        self.residents.0.sample(rng, 3).try_for_each(|resident| resident.check(root))
     }
 }
 

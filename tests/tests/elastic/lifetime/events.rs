@@ -12,7 +12,7 @@ use brickfs_tests::case::say;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::run::shell;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IteratorRandom as _, SliceRandom as _};
 use std::fs::{self, File};
@@ -332,7 +332,7 @@ fn shrink(volume: &mut Volume, rng: &mut StdRng) -> anyhow::Result<()> {
         grow(volume)?;
     }
     let sets = volume.sets()?;
-    for (set, disks) in sets.iter().choose_multiple(rng, (sets.len() - 2).max(1)) {
+    for (set, disks) in sets.iter().sample(rng, (sets.len() - 2).max(1)) {
         detail(&format!("set {set} is removed"));
         let (first, second) = (disks[0].brick(), disks[1].brick());
         volume.run("volume remove-brick", &[&first, &second, "start"])?;

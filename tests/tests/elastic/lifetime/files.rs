@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use std::collections::BTreeMap;

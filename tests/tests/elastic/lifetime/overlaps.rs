@@ -8,7 +8,7 @@ use super::volume::{Disk, KINDS, Volume};
 use anyhow::ensure;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::scrub::is_covered;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use std::rc::Rc;
 

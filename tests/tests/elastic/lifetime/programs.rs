@@ -13,7 +13,7 @@ use brickfs_tests::run::shell;
 use brickfs_tests::site::VOLUME;
 use brickfs_tests::sqlite::Sqlite;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};

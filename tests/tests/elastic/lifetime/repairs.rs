@@ -9,7 +9,7 @@ use brickfs_common::snapshot::serving::IMAGES_DIR;
 use brickfs_tests::loop_fs::Kind;
 use brickfs_tests::run::shell;
 use brickfs_tests::tree::Tree;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use std::fs;

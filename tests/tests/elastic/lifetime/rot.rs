@@ -6,7 +6,7 @@ use super::programs::ARCHIVE;
 use super::volume::Disk;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use rustix::fs::{SeekFrom, seek};

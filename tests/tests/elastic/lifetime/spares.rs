@@ -9,7 +9,7 @@ use super::volume::{Disk, KINDS, Volume};
 use crate::pool::make_files;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::eventually::eventually_ok;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use brickfs_tests::run::shell;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, RngCore as _};
+use rand::{Rng as _, RngExt as _};
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, RenameFlags, XattrFlags};
 use std::fs::{self, File, FileTimes, Permissions};
 use std::io::{self, ErrorKind};

@@ -11,7 +11,7 @@ use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::is_soak;
 use brickfs_tests::run::shell;
 use brickfs_tests::tree::{Detail, Tree};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use std::fs;

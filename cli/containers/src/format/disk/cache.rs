@@ -92,7 +92,7 @@ impl Cache {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
 
     #[test]
     fn reads_and_flushes_match_a_plain_disk() {

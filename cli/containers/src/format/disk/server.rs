@@ -117,6 +117,12 @@ impl Server {
 }
 
 impl fuser::Filesystem for Server {
+    fn init(&mut self, _: &Request, config: &mut fuser::KernelConfig) -> std::io::Result<()> {
+        // One thread serves the disk, so parallel direct I/O would gain nothing.
+        config.remove_capabilities(fuser::InitFlags::FUSE_ASYNC_DIO);
+        Ok(())
+    }
+
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: fuser::ReplyAttr) {
         let attr = FileAttr {
             ino,
@@ -191,11 +197,11 @@ impl fuser::Filesystem for Server {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: fuser::FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let zeroing = FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE;
-        if mode.cast_unsigned() & zeroing.bits() == 0 || !self.is_whole_blocks(offset, length) {
+        if mode.bits().cast_unsigned() & zeroing.bits() == 0 || !self.is_whole_blocks(offset, length) {
             return reply.error(Errno::EINVAL);
         }
         self.with_drive(|drive| drive.change(|cache| cache.punch(offset..offset + length)));

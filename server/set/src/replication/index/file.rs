@@ -76,7 +76,8 @@ impl IndexFile {
 
     /// Returns the end of the frame.
     fn write_frame(&self, value: &impl Serialize, offset: u64) -> io::Result<u64> {
-        let mut frame = postcard::to_extend(value, vec![0; 8]).map_err(io::Error::other)?;
+        let mut frame = vec![0; 8];
+        postcard::to_extend(value, &mut frame).map_err(io::Error::other)?;
         let head = [frame.len() as u32 - 8, crc32c::crc32c(&frame[8..])].map(u32::to_le_bytes);
         frame[..8].copy_from_slice(head.as_flattened());
         self.file.write_all_at(&frame, offset).map(|()| offset + frame.len() as u64)

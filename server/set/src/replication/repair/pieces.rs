@@ -40,7 +40,7 @@ impl Step {
     }
 
     pub fn encode(self, chunk: Chunk) -> Option<Bytes> {
-        postcard::to_allocvec(&(chunk, self)).ok().map(Bytes::from)
+        postcard::to_vec(&(chunk, self)).ok().map(Bytes::from)
     }
 }
 
@@ -54,15 +54,15 @@ pub fn answer(
 ) {
     let answer = match postcard::from_bytes::<(Chunk, Step)>(content) {
         Ok((chunk, Step::Fetch)) if prefetch(shard, engine, (stream, from), number, &keys_of(chunk)) => return,
-        Ok((chunk, Step::Fetch)) => postcard::to_allocvec(&fetch(engine, chunk)),
-        Ok((chunk, Step::Store(runs, mtimes))) => postcard::to_allocvec(&store(engine, chunk.0, &runs, &mtimes, &[])),
+        Ok((chunk, Step::Fetch)) => postcard::to_vec(&fetch(engine, chunk)).ok(),
+        Ok((chunk, Step::Store(runs, mtimes))) => postcard::to_vec(&store(engine, chunk.0, &runs, &mtimes, &[])).ok(),
         Ok((chunk, Step::StoreUnverified(runs, mtimes, unverified))) => {
-            postcard::to_allocvec(&store(engine, chunk.0, &runs, &mtimes, &unverified))
+            postcard::to_vec(&store(engine, chunk.0, &runs, &mtimes, &unverified)).ok()
         }
-        Err(error) => Err(error),
+        Err(_) => None,
     };
     if let Some(replica) = engine.replica() {
-        let content = answer.ok().map(Bytes::from);
+        let content = answer.map(Bytes::from);
         replica.tell(from, Message::ToPrimary(stream, ToPrimary::Compared { number, content }));
     }
 }

@@ -93,7 +93,8 @@ impl TrailFiles {
         while !keys.is_empty() {
             let mut record = vec![VERSION];
             while let Some((key, rest)) = keys.split_first().filter(|_| record.len() < RECORD_BYTES.get()) {
-                (record, keys) = (postcard::to_extend(key, record).map_err(|_| Errno::EINVAL)?, rest);
+                postcard::to_extend(key, &mut record).map_err(|_| Errno::EINVAL)?;
+                keys = rest;
             }
             match self.write(&record) {
                 // With small blocks a file is full sooner. The second attempt gets a new one.

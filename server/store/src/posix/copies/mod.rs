@@ -88,17 +88,16 @@ enum Content {
 
 impl Content {
     fn encode(&self) -> Result<Bytes, Errno> {
-        postcard::to_extend(self, vec![VERSION]).map(Bytes::from).map_err(|_| Errno::EIO)
+        postcard::to_vec(&(VERSION, self)).map(Bytes::from).map_err(|_| Errno::EIO)
     }
 
     /// Appends the reserved and the damaged ranges of a file. Older releases ignore what follows the content.
     fn encode_with(&self, reserved: &Reservations, damage: &[Damage]) -> Result<Bytes, Errno> {
         let encoded = match damage {
-            [] => postcard::to_extend(&(self, reserved), vec![VERSION]),
-            _ => postcard::to_extend(
-                &(self, reserved, damage, Vec::from_iter(damage.iter().map(|it| it.details))),
-                vec![VERSION],
-            ),
+            [] => postcard::to_vec(&(VERSION, self, reserved)),
+            _ => {
+                postcard::to_vec(&(VERSION, self, reserved, damage, Vec::from_iter(damage.iter().map(|it| it.details))))
+            }
         };
         encoded.map(Bytes::from).map_err(|_| Errno::EIO)
     }

@@ -157,7 +157,7 @@ impl HealReader for Reader {
 
     fn offer(&self, key: &Key, content: &[u8]) -> Bytes {
         let offer = Piece::decode(key, content).map(|piece| piece.offer()).unwrap_or_default();
-        postcard::to_allocvec(&offer).unwrap_or_default().into()
+        postcard::to_vec(&offer).unwrap_or_default().into()
     }
 
     fn equal_ranges(&self, offer: &[u8], key: &Key, content: &[u8]) -> Vec<Key> {

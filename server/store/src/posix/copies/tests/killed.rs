@@ -54,7 +54,7 @@ fn a_heal_that_is_killed_at_any_call_ends_well_when_it_is_done_again() {
     for seed in 0..super::env_number("BRICKFS_COPIES_KILLS").unwrap_or(KILLS) {
         let mut rng = Rng::new(seed);
         let mut apart = Apart::new(&mut rng, |_| false);
-        std::fs::write(&keys, postcard::to_allocvec(&apart.dirty).unwrap()).unwrap();
+        std::fs::write(&keys, postcard::to_vec(&apart.dirty).unwrap()).unwrap();
         let (call, nth) = (rng.pick(&CALLS), 1 + rng.below(12));
         killed += u64::from(heal_and_die(&apart, &keys, call, nth));
         let what = format!("seed {seed}, killed at {call} {nth}");
