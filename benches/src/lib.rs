@@ -57,7 +57,11 @@ impl Brickd {
         Bricks::make(dir, BRICKS)?.close();
         let socket = dir.join("brickd.sock");
         let bench = std::env::current_exe()?;
-        let build = bench.parent().and_then(Path::parent).context("the benchmark lies in no build directory")?;
+        // Cargo marks each profile's directory with this lock file.
+        let build = bench
+            .ancestors()
+            .find(|dir| dir.join(".cargo-lock").exists())
+            .context("the benchmark lies in no build directory")?;
         let program = build.join("brickd");
         ensure!(program.is_file(), "{} is missing: run 'make build' first", program.display());
         let mut command = Command::new(program);

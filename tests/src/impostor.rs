@@ -54,7 +54,7 @@ impl Signer {
 
     /// Another authority that calls itself that of the same cluster.
     pub fn pretended(&self) -> anyhow::Result<Signer> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = params_of([&self.cluster, "authority", &self.cluster]);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
@@ -64,7 +64,7 @@ impl Signer {
 
     /// A certificate for a role (`peer`, `admin`, `client`) and an id, that ends so many seconds from now.
     pub fn sign(&self, role: &str, id: &str, ends_in_s: i64) -> anyhow::Result<Shown> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = params_of([&self.cluster, role, id]);
         params.not_before = OffsetDateTime::now_utc() - time::Duration::hours(1);
         params.not_after = OffsetDateTime::now_utc() + time::Duration::seconds(ends_in_s);

@@ -1,7 +1,7 @@
 //! Running commands and looking at what they said.
 
 use anyhow::{Context as _, ensure};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// How a command ended.
@@ -77,7 +77,9 @@ pub fn project_dir() -> PathBuf {
 /// The directory of the programs under test: the everyday build, or the one that `BRICKFS_PROGRAMS` names.
 pub fn programs_dir() -> anyhow::Result<PathBuf> {
     let test = std::env::current_exe()?;
-    let target = test.ancestors().nth(3).context("the test lies in no build directory")?;
+    // Cargo marks each profile's directory with this lock file.
+    let profile = test.ancestors().find(|dir| dir.join(".cargo-lock").exists());
+    let target = profile.and_then(Path::parent).context("the test lies in no build directory")?;
     Ok(std::env::var_os("BRICKFS_PROGRAMS").map_or_else(|| target.join("debug"), PathBuf::from))
 }
 

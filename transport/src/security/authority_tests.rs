@@ -49,7 +49,7 @@ fn key_and_certificate_of_different_authorities_are_refused() {
 
 #[test]
 fn a_certificate_of_another_kind_is_none_of_an_authority() {
-    let (key, id) = (KeyPair::generate().unwrap(), ClusterId([1; 16]).to_string());
+    let (key, id) = (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), ClusterId([1; 16]).to_string());
     let make = |parts: [&str; 3], is_ca: IsCa, usage: KeyUsagePurpose| {
         let mut params = certificate_params(parts, Serial(1));
         (params.is_ca, params.key_usages) = (is_ca, vec![usage]);
@@ -87,7 +87,7 @@ fn keys_are_not_shown() {
 #[test]
 fn nothing_of_a_request_but_its_key_is_taken() {
     let authority = authority(1);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut wish = certificate_params(["someone else", "admin", "root"], Serial(9));
     wish.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     wish.key_usages = vec![KeyUsagePurpose::KeyCertSign];

@@ -216,7 +216,7 @@ mod tests {
         params.distinguished_name = rcgen::DistinguishedName::new();
         subject.iter().for_each(|(part, value)| params.distinguished_name.push(part.clone(), value.clone()));
         params.serial_number = Some(rcgen::SerialNumber::from_slice(serial));
-        params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec()
+        params.self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap()).unwrap().der().to_vec()
     }
 
     fn named(parts: [&str; 3]) -> Vec<(DnType, DnValue)> {

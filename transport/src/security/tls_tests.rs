@@ -90,7 +90,7 @@ async fn one_without_a_certificate_is_a_stranger_who_can_check_the_pinned_author
 #[tokio::test]
 async fn showing_the_pinned_certificate_without_being_vouched_for_by_it_is_refused() {
     let authority = authority(1);
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let who = [&authority.certificate().cluster().to_string(), "peer", &NodeId([1; 16]).to_string()];
     let forged = params(who).self_signed(&key).unwrap().der().clone();
     let chain = vec![forged, authority.certificate().der().clone()];
@@ -123,7 +123,7 @@ async fn forgeries_are_refused_by_both_ends() {
     let (ours, same_name) = (authority(1), authority(1));
     let server = credentials(&ours, Role::Peer, 1);
     let mut listener = listen(&server).await;
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let cluster = ours.certificate().cluster().to_string();
     let params = params([&cluster, "peer", &NodeId([1; 16]).to_string()]);
     for forged in [params.self_signed(&key).unwrap().der().clone(), signed_by(&same_name, &params, &key)] {
@@ -161,7 +161,7 @@ async fn only_a_node_may_answer_and_where_one_is_expected_only_that() {
     let refused = talk(&listen(&client).await, to_any.clone()).await.unwrap_err();
     assert_eq!(refused, "the certificate is not a node certificate");
     // Even if it were allowed to serve.
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let cluster = authority.certificate().cluster().to_string();
     let admin = signed_by(&authority, &params([&cluster, "admin", &NodeId([2; 16]).to_string()]), &key);
     let listener = listen_with(answering_with(vec![admin], &key), Limits::default()).await;
@@ -188,7 +188,7 @@ async fn a_node_cannot_sign_for_others() {
     let node = CertificateDer::from(node.to_vec());
     let issuer = Issuer::from_ca_cert_der(&node, KeyPair::from_pem(&key.pem()).unwrap()).unwrap();
     let cluster = authority.certificate().cluster().to_string();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let admin = params([&cluster, "admin", &NodeId([3; 16]).to_string()]).signed_by(&key, &issuer).unwrap();
     let refused = talk(&listener, showing(&server, vec![admin.der().clone(), node], &key)).await.unwrap_err();
     assert!(refused.starts_with("the other end refused"), "{refused}");
