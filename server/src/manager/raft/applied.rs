@@ -80,12 +80,13 @@ impl Applied {
 mod tests {
     use super::*;
     use crate::manager::raft::memory::{REMEMBERED_MAX, REMEMBERED_MIN};
+    use crate::manager::raft::types::Types;
     use brickfs_cluster::command::Command;
     use brickfs_common::ids::{ClusterId, NodeId};
-    use openraft::CommittedLeaderId;
+    use openraft::testing::log_id;
 
     fn entry(index: u64, change: Change) -> Entry {
-        let log_id = LogId::new(CommittedLeaderId::new(1, NodeId::from(1)), index);
+        let log_id = log_id::<Types>(1, NodeId::from(1), index);
         Entry { log_id, payload: EntryPayload::Normal(change) }
     }
 

@@ -6,14 +6,15 @@
 //! big-endian, to the entry's JSON.
 
 use crate::manager::cluster_db::ClusterDb;
-use crate::manager::raft::types::{Entry, LogFlushed, LogId, StorageError, StorageIOError, Types, Vote};
+use crate::manager::raft::types::{Entry, LogId, Types, Vote};
 use anyhow::{Context as _, bail};
 use brickfs_common::ids::NodeId;
-use openraft::storage::RaftLogStorage;
-use openraft::{AnyError, LogIdOptionExt as _, LogState, OptionalSend, RaftLogReader};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogIdOptionExt as _, LogState, OptionalSend, RaftLogReader};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::{Debug, Display};
+use std::io;
 use std::ops::{Bound, RangeBounds};
 
 const VOTE_KEY: &str = "vote";
@@ -130,7 +131,7 @@ impl LogStore {
     /// would then give different entries the IDs of those that it has forgotten.
     pub fn resign(&self, node: NodeId) -> anyhow::Result<()> {
         match self.get::<Vote>(VOTE_KEY)? {
-            Some(vote) if vote.leader_id.voted_for() == Some(node) => self.put_vote(&Vote { committed: false, ..vote }),
+            Some(vote) if vote.leader_id.node_id == node => self.put_vote(&Vote { committed: false, ..vote }),
             _ => Ok(()),
         }
     }
@@ -186,65 +187,65 @@ impl RaftLogReader<Types> for LogStore {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
-        self.read(range, usize::MAX).map_err(read_error)
+    ) -> io::Result<Vec<Entry>> {
+        self.read(range, usize::MAX).map_err(io_error)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.read(start..end, READ_MAX_BYTES).map_err(read_error)
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        self.get(VOTE_KEY).map_err(io_error)
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        self.read(start..end, READ_MAX_BYTES).map_err(io_error)
     }
 }
 
 impl RaftLogStorage<Types> for LogStore {
     type LogReader = LogStore;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        self.state().map_err(read_error)
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        self.state().map_err(io_error)
     }
 
     async fn get_log_reader(&mut self) -> LogStore {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &openraft::Vote<NodeId>) -> Result<(), StorageError> {
-        self.put(VOTE_KEY, vote).map_err(vote_error)?;
-        self.db.sync().await.map_err(vote_error)
-    }
-
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.get(VOTE_KEY).map_err(|error| StorageIOError::read_vote(any(error)).into())
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.put(VOTE_KEY, vote).map_err(io_error)?;
+        self.db.sync().await
     }
 
     /// The state machine syncs it before it answers or publishes these entries.
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        self.put(COMMITTED_KEY, &committed).map_err(write_error)
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        self.put(COMMITTED_KEY, &committed).map_err(io_error)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.get::<Option<LogId>>(COMMITTED_KEY).map_err(read_error)?.flatten())
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.get::<Option<LogId>>(COMMITTED_KEY).map_err(io_error)?.flatten())
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        self.add(entries).map_err(write_error)?;
-        self.db.sync_then(move |result| callback.log_io_completed(result));
+        self.add(entries).map_err(io_error)?;
+        self.db.sync_then(move |result| callback.io_completed(result));
         Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.remove(log_id.index..).map_err(write_error)?;
-        self.db.sync().await.map_err(write_error)
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        self.remove(last.next_index()..).map_err(io_error)?;
+        self.db.sync().await
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.put(PURGED_KEY, &log_id).map_err(write_error)?;
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        self.put(PURGED_KEY, &log_id).map_err(io_error)?;
         // On the disk before the first entry goes: without it the log would begin with a hole.
-        self.db.sync().await.map_err(write_error)?;
-        self.remove(..=log_id.index).map_err(write_error)?;
-        self.db.sync().await.map_err(write_error)
+        self.db.sync().await?;
+        self.remove(..=log_id.index).map_err(io_error)?;
+        self.db.sync().await
     }
 }
 
@@ -266,20 +267,8 @@ fn decode<T: DeserializeOwned>(value: &[u8]) -> anyhow::Result<T> {
 }
 
 /// openraft's form of an error, with its causes.
-pub fn any(error: impl Display) -> AnyError {
-    AnyError::error(format!("{error:#}"))
-}
-
-fn read_error(error: impl Display) -> StorageError {
-    StorageIOError::read_logs(any(error)).into()
-}
-
-fn write_error(error: impl Display) -> StorageError {
-    StorageIOError::write_logs(any(error)).into()
-}
-
-fn vote_error(error: impl Display) -> StorageError {
-    StorageIOError::write_vote(any(error)).into()
+pub fn io_error(error: impl Display) -> io::Error {
+    io::Error::other(format!("{error:#}"))
 }
 
 #[cfg(test)]
@@ -327,7 +316,7 @@ mod tests {
         assert_eq!(store.last_entry().unwrap().unwrap().index, 2);
         store.add(entries(1..2)).unwrap();
         assert_eq!(store.last_entry().unwrap().unwrap().index, 1);
-        store.put(PURGED_KEY, &log_id(1, NodeId::from(1), 20)).unwrap();
+        store.put(PURGED_KEY, &log_id::<Types>(1, NodeId::from(1), 20)).unwrap();
         store.remove(..).unwrap();
         assert!(store.add(entries(22..23)).is_err());
         store.add(entries(21..22)).unwrap();
@@ -338,7 +327,7 @@ mod tests {
     fn a_crash_in_a_purge_leaves_no_purged_entry() {
         let (_dir, db, store) = new_log();
         store.add(entries(0..10)).unwrap();
-        store.put(PURGED_KEY, &log_id(1, NodeId::from(1), 4)).unwrap();
+        store.put(PURGED_KEY, &log_id::<Types>(1, NodeId::from(1), 4)).unwrap();
         let store = LogStore::open(&db).unwrap();
         let left: Vec<u64> = store.read(.., usize::MAX).unwrap().iter().map(|entry| entry.log_id.index).collect();
         assert_eq!(left, [5, 6, 7, 8, 9]);

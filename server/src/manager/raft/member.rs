@@ -2,22 +2,25 @@
 //! project's types. It is opened on the manager thread; every other call may come from any tokio runtime.
 
 use crate::manager::cluster_db::ClusterDb;
-use crate::manager::raft::error::{ChangeError, ProposeError, change_error};
+use crate::manager::raft::error::{ChangeError, ProposeError, WriteError, awaits_quorum, change_error, propose_error};
+use crate::manager::raft::inbox::Inbox;
 use crate::manager::raft::log_store::LogStore;
 use crate::manager::raft::network::{self, Network, PeerLink, RaftCall, ReceiveError};
 use crate::manager::raft::reset::finish_forgetting;
 use crate::manager::raft::state_machine::{Published, StateMachine};
 use crate::manager::raft::status::{LEADER_SILENCE_MS, RaftStatus, compute_status, known_leader};
+use crate::manager::raft::succession::give_way_without_vote;
 use crate::manager::raft::timing::{Timing, config_of};
-use crate::manager::raft::types::{Change, Outcome, Proposal, Types, Vote};
+use crate::manager::raft::types::{Change, Metrics, Outcome, Proposal, Types, Vote};
 use crate::manager::state_copy;
 use anyhow::Context as _;
 use brickfs_cluster::state::ClusterState;
 use brickfs_common::ids::NodeId;
 use bytes::Bytes;
-use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, InitializeError, RaftError};
+use openraft::async_runtime::WatchReceiver as _;
+use openraft::errors::{Fatal, InitializeError, LinearizableReadError, RaftError};
 use openraft::raft::VoteRequest;
-use openraft::{ChangeMembers, Config, EmptyNode, Raft, RaftMetrics, ServerState};
+use openraft::{ChangeMembers, Config, EmptyNode, ReadPolicy, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -32,7 +35,8 @@ const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// The member. Clones share it.
 #[derive(Clone)]
 pub struct RaftMember {
-    raft: Raft<Types>,
+    raft: Raft,
+    inbox: Arc<Inbox>,
     node: NodeId,
     log: LogStore,
     published: watch::Receiver<Published>,
@@ -66,7 +70,8 @@ pub struct Opening {
     pub saved: Published,
 }
 
-type Metrics = RaftMetrics<NodeId, EmptyNode>;
+/// openraft with the types of this project.
+pub type Raft = openraft::Raft<Types, StateMachine>;
 
 impl RaftMember {
     /// Opens the member of `node` from its database, on the manager thread; its tasks run there.
@@ -96,7 +101,9 @@ impl RaftMember {
         let raft = Raft::new(node, config, Network::new(link.clone()), log.clone(), machine)
             .await
             .context("cannot start Raft")?;
+        tokio::spawn(give_way_without_vote(raft.clone()));
         let member = RaftMember {
+            inbox: Arc::new(Inbox::new(raft.clone(), log.clone())),
             raft,
             node,
             log,
@@ -128,7 +135,7 @@ impl RaftMember {
             voters == [node] && state.server_state != ServerState::Leader
         });
         if elects.await? {
-            self.raft.trigger().elect().await?;
+            self.raft.trigger().elect(false).await?;
         }
         Ok(())
     }
@@ -138,9 +145,7 @@ impl RaftMember {
     pub async fn found(&self, state: ClusterState, deadline: Instant) -> Result<(), ProposeError> {
         match self.raft.initialize(BTreeSet::from([self.node])).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => (),
-            Err(RaftError::APIError(InitializeError::NotInMembers(_)) | RaftError::Fatal(_)) => {
-                return Err(ProposeError::Stopped);
-            }
+            Err(_) => return Err(ProposeError::Stopped),
         }
         let alone = BTreeSet::from([self.node]);
         let is_elsewhere = |status: &RaftStatus| !status.voters.is_empty() && status.voters != alone;
@@ -158,28 +163,44 @@ impl RaftMember {
     }
 
     async fn write(&self, change: Change, deadline: Instant) -> Result<Outcome, ProposeError> {
-        match timeout_at(deadline.into(), self.raft.client_write(change)).await {
-            Ok(Ok(reply)) => Ok(reply.data),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
-                Err(ProposeError::NotLeader { leader: forward.leader_id })
+        let reply = self.with_quorum(deadline, || self.raft.client_write(change.clone())).await?;
+        reply.map(|reply| reply.data).map_err(propose_error)
+    }
+
+    /// Offers an entry until the deadline. openraft accepts none while the quorum's last answer is older than the lease,
+    /// which one slow sync is enough for.
+    async fn with_quorum<T, F>(
+        &self,
+        deadline: Instant,
+        offer: impl Fn() -> F,
+    ) -> Result<Result<T, WriteError>, ProposeError>
+    where
+        F: Future<Output = Result<T, WriteError>>,
+    {
+        let mut metrics = self.raft.metrics();
+        let accepted = async {
+            loop {
+                match offer().await {
+                    // An error means that the member has ended, which the next offer reports.
+                    Err(error) if awaits_quorum(&error) => {
+                        _ = tokio::time::timeout(LOOK_AGAIN, metrics.changed()).await
+                    }
+                    result => return result,
+                }
             }
-            // Commands do not change members.
-            Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(_)) | RaftError::Fatal(_))) => {
-                Err(ProposeError::Stopped)
-            }
-            Err(_) => Err(self.late()),
-        }
+        };
+        timeout_at(deadline.into(), accepted).await.map_err(|_| self.late())
     }
 
     /// Waits until everything that was committed anywhere before this call is in `state()`, and makes sure
     /// that this member still leads. Only on the leader.
     pub async fn read_barrier(&self, deadline: Instant) -> Result<(), ProposeError> {
-        match timeout_at(deadline.into(), self.raft.ensure_linearizable()).await {
+        match timeout_at(deadline.into(), self.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
             Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward)))) => {
+            Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(ProposeError::NotLeader { leader: forward.leader_id })
             }
-            Ok(Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_)))) => Err(ProposeError::NoQuorum),
+            Ok(Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_)))) => Err(ProposeError::NoQuorum),
             Ok(Err(RaftError::Fatal(_))) => Err(ProposeError::Stopped),
             Err(_) => Err(self.late()),
         }
@@ -202,16 +223,13 @@ impl RaftMember {
     }
 
     async fn change(&self, change: ChangeMembers<NodeId, EmptyNode>, deadline: Instant) -> Result<(), ChangeError> {
-        match timeout_at(deadline.into(), self.raft.change_membership(change, true)).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(change_error(error)),
-            Err(_) => Err(self.late().into()),
-        }
+        let reply = self.with_quorum(deadline, || self.raft.change_membership(change.clone(), true)).await?;
+        reply.map(drop).map_err(change_error)
     }
 
     /// A deadline that passed: whose fault it was.
     fn late(&self) -> ProposeError {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         match metrics.running_state {
             Err(_) => ProposeError::Stopped,
             Ok(()) if known_leader(&metrics, self.quorum_age_max_ms()).is_none() => ProposeError::NoQuorum,
@@ -221,12 +239,12 @@ impl RaftMember {
 
     /// The leader this member knows; itself only while a quorum answers it.
     pub fn leader(&self) -> Option<NodeId> {
-        known_leader(&self.raft.metrics().borrow(), self.quorum_age_max_ms())
+        known_leader(&self.raft.metrics().borrow_watched(), self.quorum_age_max_ms())
     }
 
     /// Who votes.
     pub fn voters(&self) -> BTreeSet<NodeId> {
-        self.raft.metrics().borrow().membership_config.membership().voter_ids().collect()
+        self.raft.metrics().borrow_watched().membership_config.membership().voter_ids().collect()
     }
 
     /// Whether another node alone votes, and has been silent for so long that nobody leads.
@@ -237,12 +255,12 @@ impl RaftMember {
 
     /// Why this member has ended, if it has.
     pub fn fault(&self) -> Option<String> {
-        self.raft.metrics().borrow().running_state.as_ref().err().map(ToString::to_string)
+        self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)
     }
 
     /// Whether it has ended because of an error of its store.
     pub fn has_store_failed(&self) -> bool {
-        matches!(self.raft.metrics().borrow().running_state, Err(Fatal::StorageError(_)))
+        matches!(self.raft.metrics().borrow_watched().running_state, Err(Fatal::StorageError(_)))
     }
 
     /// Waits for a leader.
@@ -268,7 +286,7 @@ impl RaftMember {
         } else if self.is_recovering() {
             return Err(ReceiveError::Recovering);
         }
-        let reply = network::receive(&self.raft, &self.log, call, &body).await;
+        let reply = self.inbox.receive(call, &body, self.is_retiring()).await;
         self.has_diverged.fetch_or(reply == Err(ReceiveError::Diverged), Ordering::Relaxed);
         reply
     }
@@ -309,7 +327,7 @@ impl RaftMember {
 
     /// The current vote.
     pub(super) fn vote(&self) -> Vote {
-        self.raft.metrics().borrow().vote
+        self.raft.metrics().borrow_watched().vote
     }
 
     /// Sends a vote request that openraft does not know of, and returns whether it was granted.
@@ -339,7 +357,7 @@ impl RaftMember {
 
     /// Asks the other members for their votes, if this one may.
     pub(super) async fn elect(&self) {
-        if let Err(error) = self.raft.trigger().elect().await {
+        if let Err(error) = self.raft.trigger().elect(false).await {
             tracing::warn!(%error, "cannot start an election");
         }
     }
@@ -367,7 +385,7 @@ impl RaftMember {
 
     /// How the member stands.
     pub fn status(&self) -> RaftStatus {
-        let metrics = self.raft.metrics().borrow().clone();
+        let metrics = self.raft.metrics().borrow_watched().clone();
         // Not from openraft's core, which answers nothing while it waits for the disk.
         let committed = self.log.committed().max(metrics.last_applied.map(|log_id| log_id.index));
         let status = self.status_of(&metrics, self.log.last_term(), committed);

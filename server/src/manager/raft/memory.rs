@@ -5,6 +5,7 @@
 
 use crate::manager::CommandId;
 use crate::manager::raft::types::{LeaderId, Outcome};
+use brickfs_common::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -39,16 +40,26 @@ const OVERTAKEN_MAX_MS: u64 = 10_000;
 /// Time as the entries tell it: what passes between two commands of one leader, by its own clock, which is never set. It
 /// never goes back and never runs ahead of the real one: what passes between two leaders, whose clocks nobody compares,
 /// does not count.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Clock {
     /// Who led at the last command.
-    #[serde(default)]
+    #[serde(default = "no_leader")]
     leader: LeaderId,
     /// The highest that its clock has shown, milliseconds since its machine was started.
     told_ms: u64,
     /// What has passed since the first command.
     passed_ms: u64,
+}
+
+fn no_leader() -> LeaderId {
+    LeaderId { term: 0, node_id: NodeId::default() }
+}
+
+impl Default for Clock {
+    fn default() -> Clock {
+        Clock { leader: no_leader(), told_ms: 0, passed_ms: 0 }
+    }
 }
 
 impl Clock {
@@ -130,12 +141,11 @@ mod tests {
     use super::*;
     use crate::manager::node::COMMAND_TIMEOUT;
     use brickfs_cluster::admin::RETRY_FOR;
-    use brickfs_common::ids::NodeId;
 
     const START: u64 = 86_400_000;
 
     fn leader(term: u64) -> LeaderId {
-        LeaderId::new(term, NodeId::from(term))
+        LeaderId { term, node_id: NodeId::from(term) }
     }
 
     fn id(number: usize) -> CommandId {

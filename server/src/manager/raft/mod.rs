@@ -15,6 +15,7 @@
 
 mod applied;
 mod error;
+mod inbox;
 mod log_store;
 mod member;
 mod memory;
@@ -22,6 +23,7 @@ mod network;
 mod rebuild;
 mod reset;
 mod slow_election;
+mod snapshot_transfer;
 mod state_machine;
 mod status;
 mod succession;

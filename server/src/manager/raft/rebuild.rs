@@ -31,9 +31,9 @@ pub fn check_store(db: &ClusterDb) -> anyhow::Result<Published> {
 
 /// Fills an empty store. `node` is the only voter, and gives the other nodes their votes back once they have caught up.
 pub fn rebuild_store(db: &ClusterDb, node: NodeId, state: Arc<ClusterState>, start: LogStart) -> anyhow::Result<()> {
-    let last = Some(LogId::new(LeaderId::new(start.term, node), start.index));
+    let last = Some(LogId::new(LeaderId { term: start.term, node_id: node }, start.index));
     let nodes: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
-    let membership = StoredMembership::new(last, Membership::new(vec![BTreeSet::from([node])], nodes));
+    let membership = StoredMembership::new(last, Membership::new_with_defaults(vec![BTreeSet::from([node])], nodes));
     LogStore::open(db)?.put_vote(&Vote::new(start.term, node))?;
     StateMachine::store(db, &Applied { state: Some(state), last, membership, ..Applied::default() })?;
     Ok(db.sync_blocking()?)

@@ -1,6 +1,6 @@
 //! Elections while a voter's disk is slow.
 //!
-//! openraft sends no heartbeat while it waits for its disk, and gives a voter only 400 ms to store a vote. Its timeouts cannot
+//! Heartbeats can wait for a slow disk, and openraft gives a voter only 400 ms to store a vote. Its timeouts cannot
 //! change at run time. So while `RaftMember::allowance` is not zero its election timer is off, and this one runs instead:
 //!
 //! ```text
@@ -32,7 +32,7 @@ impl RaftMember {
             if std::mem::replace(&mut vote, self.vote()) != vote || self.db().is_syncing() {
                 quiet_since = Instant::now();
             }
-            let chosen = vote.leader_id.voted_for().unwrap_or_default();
+            let chosen = vote.leader_id.node_id;
             let leads = vote.is_committed() && chosen == self.node();
             if leads || self.allowance().is_zero() || !self.may_elect() {
                 continue;

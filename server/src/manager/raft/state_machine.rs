@@ -11,18 +11,17 @@
 
 use crate::manager::cluster_db::ClusterDb;
 use crate::manager::raft::applied::Applied;
-use crate::manager::raft::log_store::{LogStore, any};
+use crate::manager::raft::log_store::{LogStore, io_error};
 use crate::manager::raft::memory::{Clock, Done, Memory};
-use crate::manager::raft::types::{
-    Change, Entry, LogId, Outcome, Snapshot, SnapshotMeta, StorageError, StorageIOError, StoredMembership, Types,
-};
+use crate::manager::raft::types::{Change, Entry, LogId, Outcome, Snapshot, SnapshotMeta, StoredMembership, Types};
 use crate::manager::state_copy::StateCopy;
 use anyhow::Context as _;
 use brickfs_cluster::state::ClusterState;
-use openraft::storage::RaftStateMachine;
+use futures::{Stream, TryStreamExt as _};
+use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use serde::{Deserialize, Serialize};
-use std::io::Cursor;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::watch;
@@ -161,6 +160,27 @@ impl StateMachine {
         self.applied.state.as_ref().map_or(self.floor > 0, |state| state.applied < self.floor)
     }
 
+    /// Applies entries, and returns their outcomes once they are durable and published.
+    pub(super) async fn apply_batch(
+        &mut self,
+        entries: impl IntoIterator<Item = Entry> + Send,
+    ) -> io::Result<Vec<Outcome>> {
+        let (before, mut lines) = (self.applied.state.clone(), Vec::new());
+        // In place, for what is remembered is much to copy. An error below ends the member, so nobody sees what is not
+        // on the disk.
+        let outcomes: Result<_, _> = entries.into_iter().map(|entry| self.apply_one(entry, &mut lines)).collect();
+        let outcomes = outcomes.map_err(io_error)?;
+        let is_copy_behind = self.copy.is_none() && !self.is_history();
+        let is_checkpoint = self.checkpoint.is_due() || is_copy_behind || is_urgent(&before, &self.applied.state);
+        if is_checkpoint {
+            self.checkpoint = self.disk.write_changes(&mut self.applied, &self.checkpoint).map_err(io_error)?;
+        }
+        // Also without a checkpoint: openraft has saved the commit index, up to which the next start replays the log.
+        self.disk.db.sync().await?;
+        self.publish((!is_checkpoint).then_some(lines)).await;
+        Ok(outcomes)
+    }
+
     /// Applies an entry. If it is a command that changes the state, it is added to `lines` for the copy.
     fn apply_one(&mut self, entry: Entry, lines: &mut Vec<u8>) -> serde_json::Result<Outcome> {
         let number = |applied: &Applied| applied.state.as_ref().map(|state| state.applied);
@@ -204,80 +224,59 @@ impl StateMachine {
 }
 
 impl RaftStateMachine<Types> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied.last, self.applied.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Outcome>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + OptionalSend,
     {
-        let (before, mut lines) = (self.applied.state.clone(), Vec::new());
-        // In place, for what is remembered is much to copy. An error below ends the member, so nobody sees what is not
-        // on the disk.
-        let outcomes: Result<_, _> = entries.into_iter().map(|entry| self.apply_one(entry, &mut lines)).collect();
-        let outcomes = outcomes.map_err(write_error)?;
-        let is_copy_behind = self.copy.is_none() && !self.is_history();
-        let is_checkpoint = self.checkpoint.is_due() || is_copy_behind || is_urgent(&before, &self.applied.state);
-        if is_checkpoint {
-            self.checkpoint = self.disk.write_changes(&mut self.applied, &self.checkpoint).map_err(write_error)?;
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        let outcomes = self.apply_batch(entries).await?;
+        for (responder, outcome) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
         }
-        // Also without a checkpoint: openraft has saved the commit index, up to which the next start replays the log.
-        self.disk.db.sync().await.map_err(write_error)?;
-        self.publish((!is_checkpoint).then_some(lines)).await;
-        Ok(outcomes)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder { applied: self.applied.clone(), disk: self.disk.clone() }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let data = snapshot.into_inner();
-        let failed = |error: anyhow::Error| {
-            StorageError::from(StorageIOError::write_snapshot(Some(meta.signature()), any(error)))
-        };
-        let next = read_image(&data).context("the snapshot from the leader").map_err(failed)?;
-        self.disk.put_snapshot(meta, &data).map_err(failed)?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: Vec<u8>) -> io::Result<()> {
+        let next = read_image(&data).context("the snapshot from the leader").map_err(io_error)?;
+        self.disk.put_snapshot(meta, &data).map_err(io_error)?;
         // On the disk before the state, so that a crash between them is seen at the next start.
-        self.disk.db.sync().await.map_err(write_error)?;
-        self.checkpoint = self.disk.write_all(&next).map_err(failed)?;
-        self.disk.db.sync().await.map_err(write_error)?;
+        self.disk.db.sync().await?;
+        self.checkpoint = self.disk.write_all(&next).map_err(io_error)?;
+        self.disk.db.sync().await?;
         self.applied = next;
         self.publish(None).await;
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
-        let stored = self.disk.stored_snapshot();
-        let stored = stored.map_err(|error| StorageIOError::read_snapshot(None, any(error)))?;
-        Ok(stored.map(|(meta, data)| Snapshot { meta, snapshot: Box::new(Cursor::new(data)) }))
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let stored = self.disk.stored_snapshot().map_err(io_error)?;
+        Ok(stored.map(|(meta, data)| Snapshot { meta, snapshot: data }))
     }
 }
 
 impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let applied = &self.applied;
-        let failed = |error: anyhow::Error| StorageError::from(StorageIOError::write_snapshot(None, any(error)));
-        let data = image_of(applied, applied.memory.iter().collect()).map_err(failed)?;
-        // The same entries give the same bytes, so the last entry names the snapshot.
-        let snapshot_id =
-            applied.last.map_or_else(String::new, |last| format!("{}-{}", last.leader_id.term, last.index));
-        let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership.clone(), snapshot_id };
-        self.disk.put_snapshot(&meta, &data).map_err(failed)?;
-        self.disk.db.sync().await.map_err(|error| failed(error.into()))?;
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(data)) })
+        let data = image_of(applied, applied.memory.iter().collect()).map_err(io_error)?;
+        let meta = SnapshotMeta { last_log_id: applied.last, last_membership: applied.membership.clone() };
+        self.disk.put_snapshot(&meta, &data).map_err(io_error)?;
+        self.disk.db.sync().await?;
+        Ok(Snapshot { meta, snapshot: data })
     }
 }
 
@@ -404,10 +403,6 @@ fn read_image(data: &[u8]) -> anyhow::Result<Applied> {
     })
 }
 
-fn write_error(error: impl std::fmt::Display) -> StorageError {
-    StorageIOError::write_state_machine(any(error)).into()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -415,13 +410,13 @@ mod tests {
     use crate::manager::raft::types::Proposal;
     use brickfs_cluster::command::Command;
     use brickfs_common::ids::{ClusterId, NodeId};
-    use openraft::CommittedLeaderId;
+    use openraft::testing::log_id;
 
     /// As the release before clients wrote it.
     const STATE_V2: &str = include_str!("../../../../cluster/src/golden_state_v2.json");
 
     fn entry(index: u64, change: Change) -> Entry {
-        let log_id = LogId::new(CommittedLeaderId::new(1, NodeId::from(1)), index);
+        let log_id = log_id::<Types>(1, NodeId::from(1), index);
         Entry { log_id, payload: EntryPayload::Normal(change) }
     }
 
@@ -441,15 +436,15 @@ mod tests {
         let state = ClusterState::of_one_node(ClusterId([9; 16]), NodeId::from(1), "node-1");
         let many = REMEMBERED_MIN as u64 + 3;
         let first = (2..2 + many).map(|index| command(index, 5));
-        machine.apply([entry(1, Change::Found(Box::new(state)))].into_iter().chain(first)).await.unwrap();
+        machine.apply_batch([entry(1, Change::Found(Box::new(state)))].into_iter().chain(first)).await.unwrap();
         let second = [command(2 + many, 5), command(3 + many, 5 + REMEMBERED_MS), command(4 + many, 6 + REMEMBERED_MS)];
-        machine.apply(second).await.unwrap();
+        machine.apply_batch(second).await.unwrap();
         let applied = machine.applied.clone();
         assert_eq!(applied.memory.iter().next().map(|done| done.index), Some(7), "the first five are forgotten");
         drop(machine);
         assert_eq!(open().applied, applied);
         let mut machine = open();
-        let data = machine.get_snapshot_builder().await.build_snapshot().await.unwrap().snapshot.into_inner();
+        let data = machine.get_snapshot_builder().await.build_snapshot().await.unwrap().snapshot;
         assert_eq!(read_image(&data).unwrap(), applied);
     }
 

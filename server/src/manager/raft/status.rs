@@ -1,7 +1,8 @@
 //! How a member stands, in this project's terms.
 
+use crate::manager::raft::types::{LogId, Metrics};
 use brickfs_common::ids::NodeId;
-use openraft::{LogId, RaftMetrics, ServerState};
+use openraft::{Instant as _, ServerState};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -87,14 +88,14 @@ impl RaftStatus {
 /// Puts a status together. A leader whose quorum is silent for longer than `quorum_age_max_ms` is not shown
 /// as one.
 pub fn compute_status(
-    metrics: &RaftMetrics<NodeId, openraft::EmptyNode>,
+    metrics: &Metrics,
     last_log_term: Option<u64>,
     committed: Option<u64>,
     quorum_age_max_ms: u64,
 ) -> RaftStatus {
-    let index = |log_id: Option<LogId<NodeId>>| log_id.map(|log_id| log_id.index);
+    let index = |log_id: Option<LogId>| log_id.map(|log_id| log_id.index);
     let membership = metrics.membership_config.membership();
-    let follower = |matched: &Option<LogId<NodeId>>| {
+    let follower = |matched: &Option<LogId>| {
         let matched = index(*matched);
         let length = |last: Option<u64>| last.map_or(0, |last| last + 1);
         Follower { matched, lag: length(metrics.last_log_index).saturating_sub(length(matched)) }
@@ -103,7 +104,7 @@ pub fn compute_status(
     RaftStatus {
         node: metrics.id,
         term: metrics.current_term,
-        voted_for: metrics.vote.leader_id().voted_for(),
+        voted_for: Some(metrics.vote.leader_id.node_id),
         leader: known_leader(metrics, quorum_age_max_ms),
         leader_age_ms: None,
         role: role_of(metrics),
@@ -114,9 +115,9 @@ pub fn compute_status(
         snapshot: index(metrics.snapshot),
         purged: index(metrics.purged),
         voters: membership.voter_ids().collect(),
-        learners: membership.learner_ids().collect(),
+        learners: membership.non_write_voter_ids().collect(),
         is_changing_voters: membership.get_joint_config().len() > 1,
-        quorum_age_ms: metrics.millis_since_quorum_ack,
+        quorum_age_ms: quorum_age_ms(metrics),
         followers: replication
             .filter(|(node, _)| **node != metrics.id)
             .map(|(node, matched)| (*node, follower(matched)))
@@ -127,14 +128,22 @@ pub fn compute_status(
 
 /// The leader that a member knows. One that is the leader itself but was not answered by a quorum for too
 /// long may have been replaced without knowing: it knows none.
-pub fn known_leader(metrics: &RaftMetrics<NodeId, openraft::EmptyNode>, quorum_age_max_ms: u64) -> Option<NodeId> {
+pub fn known_leader(metrics: &Metrics, quorum_age_max_ms: u64) -> Option<NodeId> {
     let leads = metrics.current_leader == Some(metrics.id);
-    let is_cut_off = leads && metrics.millis_since_quorum_ack.is_some_and(|age| age > quorum_age_max_ms);
+    let is_cut_off = leads && quorum_age_ms(metrics).is_some_and(|age| age > quorum_age_max_ms);
     let has_ended = metrics.running_state.is_err();
     metrics.current_leader.filter(|_| !is_cut_off && !has_ended)
 }
 
-fn role_of(metrics: &RaftMetrics<NodeId, openraft::EmptyNode>) -> Role {
+/// Milliseconds since a quorum last answered this member, if it leads.
+fn quorum_age_ms(metrics: &Metrics) -> Option<u64> {
+    let age = metrics.last_quorum_acked?.elapsed();
+    // The only voter is its own quorum, however long ago the metrics have changed.
+    let is_alone = metrics.membership_config.membership().voter_ids().eq([metrics.id]);
+    Some(if is_alone { 0 } else { u64::try_from(age.as_millis()).unwrap_or(u64::MAX) })
+}
+
+fn role_of(metrics: &Metrics) -> Role {
     if metrics.running_state.is_err() {
         return Role::Stopped;
     }

@@ -4,8 +4,10 @@
 //! their ids: a later one outvotes an earlier one that lacked entries. openraft's own timeouts stay, for a leader of
 //! which nothing is known.
 
-use crate::manager::raft::member::RaftMember;
+use crate::manager::raft::member::{Raft, RaftMember};
 use brickfs_common::ids::NodeId;
+use openraft::ServerState;
+use openraft::async_runtime::WatchReceiver as _;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -23,6 +25,30 @@ pub(super) fn compute_wait(
 ) -> Option<Duration> {
     let place = voters.iter().filter(|node| **node != leader).position(|node| *node == own)?;
     Some(lease + LEASE_MARGIN + TURN * place as u32)
+}
+
+/// Makes a leader give way once it has lost its vote, until the member ends. openraft would let it lead as a learner, but
+/// only voters have the CA key.
+pub(super) async fn give_way_without_vote(raft: Raft) {
+    let mut metrics = raft.metrics();
+    let mut given_up = None;
+    loop {
+        let seen = metrics.borrow_and_update().clone();
+        let voters: Vec<NodeId> = seen.committed_membership_config.membership().voter_ids().collect();
+        let is_due = seen.state == ServerState::Leader
+            && seen.membership_config == seen.committed_membership_config
+            && !voters.contains(&seen.id);
+        if let Some(voter) = voters.first()
+            && is_due
+            && given_up.replace(seen.vote) != Some(seen.vote)
+        {
+            // This ends its writes and heartbeats. The voters are not told, and elect one of themselves as after a failure.
+            raft.trigger().transfer_leader(*voter).await.ok();
+        }
+        if metrics.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 impl RaftMember {

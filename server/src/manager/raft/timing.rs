@@ -1,6 +1,5 @@
 //! The times and counts that Raft runs with.
 
-use crate::manager::raft::network::SNAPSHOT_PIECE_BYTES;
 use anyhow::Context as _;
 use openraft::{Config, SnapshotPolicy};
 
@@ -12,7 +11,7 @@ const ENTRIES_MAX: u64 = 300;
 /// Raft's times and counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// The leader's sign of life. openraft looks at its clock each 1.5 of these.
+    /// The interval of the leader's heartbeats.
     pub heartbeat_ms: u64,
     /// A follower elects this long after the leader's lease ended; the lease is `election_max_ms`.
     pub election_min_ms: u64,
@@ -25,8 +24,8 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// A new leader within 2 s of the old one's death: a follower waits for the lease (700), its own
-    /// timeout (400 to 700) and the next look at the clock (300).
+    /// A new leader within 2 s of the old one's death: a follower waits for the lease (700) and its own
+    /// timeout (400 to 700).
     fn default() -> Timing {
         Timing {
             heartbeat_ms: 200,
@@ -50,8 +49,11 @@ pub fn config_of(timing: Timing) -> anyhow::Result<Config> {
         // A node that needs entries which are purged gets the snapshot whatever this says.
         replication_lag_threshold: timing.snapshot_entries + timing.kept_entries,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(timing.snapshot_entries),
-        snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,
         max_in_snapshot_log_to_keep: timing.kept_entries,
+        // Otherwise a leader never resends entries to a node that has lost them (`manager::recovery`).
+        allow_log_reversion: Some(true),
+        // See `Opening::has_peers`.
+        enable_leader_restore: Some(false),
         ..Config::default()
     };
     config.validate().context("the Raft timeouts are inconsistent")
@@ -65,10 +67,9 @@ mod tests {
     fn a_new_leader_is_due_within_two_seconds_of_the_old_ones_death() {
         let Timing { heartbeat_ms, election_min_ms, election_max_ms, .. } = Timing::default();
         config_of(Timing::default()).unwrap();
-        let look_ms = heartbeat_ms * 3 / 2;
         let lease_ms = election_max_ms;
-        assert!(lease_ms + election_max_ms + look_ms < 2000);
+        assert!(lease_ms + election_max_ms < 2000);
         // A leader is not given up for two signs of life that were lost.
-        assert!(lease_ms + election_min_ms > 3 * look_ms);
+        assert!(lease_ms + election_min_ms > 3 * heartbeat_ms);
     }
 }

@@ -4,8 +4,9 @@ use crate::manager::CommandId;
 use brickfs_cluster::command::Command;
 use brickfs_cluster::state::ClusterState;
 use brickfs_common::ids::NodeId;
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
-use std::io::Cursor;
+use std::fmt;
 
 openraft::declare_raft_types!(
     /// The types of this project's Raft. Addresses are in the cluster state, so a node has no data here.
@@ -14,19 +15,16 @@ openraft::declare_raft_types!(
         R = Outcome,
         NodeId = NodeId,
         Node = openraft::EmptyNode,
-        SnapshotData = Cursor<Vec<u8>>,
 );
 
-pub type Entry = openraft::Entry<Types>;
-pub type LogId = openraft::LogId<NodeId>;
-pub type LeaderId = openraft::CommittedLeaderId<NodeId>;
-pub type Vote = openraft::Vote<NodeId>;
-pub type StoredMembership = openraft::StoredMembership<NodeId, openraft::EmptyNode>;
-pub type SnapshotMeta = openraft::SnapshotMeta<NodeId, openraft::EmptyNode>;
-pub type Snapshot = openraft::Snapshot<Types>;
-pub type StorageError = openraft::StorageError<NodeId>;
-pub type StorageIOError = openraft::StorageIOError<NodeId>;
-pub type LogFlushed = openraft::storage::LogFlushed<Types>;
+pub type Entry = alias::EntryOf<Types>;
+pub type LogId = alias::LogIdOf<Types>;
+pub type LeaderId = alias::CommittedLeaderIdOf<Types>;
+pub type Vote = alias::VoteOf<Types>;
+pub type StoredMembership = alias::StoredMembershipOf<Types>;
+pub type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+pub type Snapshot = alias::SnapshotOf<Types, Vec<u8>>;
+pub type Metrics = openraft::RaftMetrics<Types>;
 
 /// A command as it is proposed. The leader sets the time, so that applying it needs no clock.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -49,6 +47,16 @@ pub enum Change {
     Found(Box<ClusterState>),
     /// A command.
     Run(Proposal),
+}
+
+impl fmt::Display for Change {
+    /// openraft logs this. It leaves out the content, which may hold secrets.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Change::Found(_) => f.write_str("the first state"),
+            Change::Run(proposal) => write!(f, "command {:032x}", u128::from_be_bytes(proposal.id)),
+        }
+    }
 }
 
 /// What applying a command gave, the same on every member and for every repetition of the command.

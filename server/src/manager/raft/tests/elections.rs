@@ -60,7 +60,7 @@ async fn a_leader_that_was_cut_off_gives_up_its_uncommitted_command() {
     assert!(!lost.is_finished());
     mesh.reconnect(old);
     let told = lost.await.unwrap();
-    assert!(matches!(told, Err(ProposeError::NotLeader { .. })), "{told:?}");
+    assert_eq!(told, Err(ProposeError::Replaced));
     let new = mesh.leader(&[]).await;
     mesh.caught_up(new).await;
     for member in mesh.members() {

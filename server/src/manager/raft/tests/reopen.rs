@@ -6,9 +6,9 @@ use crate::manager::raft::log_store::LogStore;
 use crate::manager::raft::state_machine::StateMachine;
 use crate::manager::raft::types::{SnapshotMeta, Types};
 use crate::manager::raft::{MESSAGE_MAX_BYTES, RaftCall, ReceiveError, Role, forget_cluster};
-use openraft::RaftSnapshotBuilder;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
 use openraft::testing::blank_ent;
+use openraft::{RaftLogReader, RaftSnapshotBuilder};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,12 +87,12 @@ async fn an_installation_that_a_crash_cut_short_is_finished() {
     let json = dir.path().join("cluster.json");
     let db = ClusterDb::open(&from).unwrap();
     let mut machine = StateMachine::open(&db, json.clone()).unwrap();
-    machine.apply((0..5).map(|index| blank_ent::<Types>(1, node(1), index))).await.unwrap();
+    machine.apply_batch((0..5).map(|index| blank_ent::<Types>(1, node(1), index))).await.unwrap();
     let snapshot = machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     let db = ClusterDb::open(&to).unwrap();
     let tree = db.tree("snapshot").unwrap();
     tree.insert("meta", serde_json::to_vec::<SnapshotMeta>(&snapshot.meta).unwrap()).unwrap();
-    tree.insert("data", snapshot.snapshot.into_inner()).unwrap();
+    tree.insert("data", snapshot.snapshot).unwrap();
     let mut machine = StateMachine::open(&db, json).unwrap();
     assert_eq!(machine.applied_state().await.unwrap().0, snapshot.meta.last_log_id);
 }
