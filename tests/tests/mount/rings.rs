@@ -72,12 +72,13 @@ fn must_hold(memory: &fs::File, ring: u64, text: &str) -> anyhow::Result<()> {
 /// Sends one request, and finds it and its reply in the rings. Whether a receiver is polling when a message is sent
 /// depends on the machine's load. So the test stops each receiver, and sets the flag that says that it is polling.
 fn must_use_rings(cluster: &Cluster, mount: &Mount) -> anyhow::Result<()> {
-    let (name, value, [calls, replies]) = ("trusted.in-the-request", "in the reply", RING_OFFSETS);
+    // The value is too long to come with a lease, so the mount has to ask for it.
+    let (name, value, [calls, replies]) = ("trusted.in-the-request", &"in the reply ".repeat(20), RING_OFFSETS);
     rustix::fs::setxattr(cluster.mount(), name, value.as_bytes(), XattrFlags::empty())?;
     let (memory, root, server) = (lent_memory(mount)?, fs::File::open(mount.path())?, cluster.brickd()?);
     let set_flag = |ring: u64, flag: u8| memory.write_all_at(&[flag], ring + POLLING_OFFSET);
     let ask = || {
-        let mut bytes = [0; 64];
+        let mut bytes = [0; 512];
         rustix::fs::fgetxattr(&root, name, &mut bytes[..]).map(|length| bytes[..length].to_vec())
     };
     let answer = || {

@@ -204,9 +204,10 @@ fn an_early_connection_is_refused_the_memory_and_later_reads_what_was_checkpoint
         upgrade(&second)?;
         ensure!(locks::is_refused(&locks::set_for_descriptor(&memory, Lock::Shared, PRESENCE_BYTE)));
         holder.kill()?;
-        for lock in [Lock::Exclusive, Lock::Shared] {
-            locks::set_for_descriptor(&memory, lock, PRESENCE_BYTE)?;
-        }
+        // The guard ends only when the kernel has released the holder's descriptor, so SQLite repeats this lock too.
+        let claim = || locks::set_for_descriptor(&memory, Lock::Exclusive, PRESENCE_BYTE).is_ok();
+        eventually("the first mount releases its guard", Duration::from_secs(20), claim)?;
+        locks::set_for_descriptor(&memory, Lock::Shared, PRESENCE_BYTE)?;
         database.read_exact_at(&mut bytes, 0)?;
         ensure!(bytes == fs::read(first.path().join("db"))?, "the pages are from before the checkpoint");
         must_be_locked(&first)

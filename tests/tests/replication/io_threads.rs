@@ -61,7 +61,8 @@ fn the_data_of_four_mounts_is_sent_by_several_threads() {
         })?;
         let sent = sent_by_io_threads(pid)?;
         let replicated: usize = sent.iter().sum();
-        ensure!(replicated > 4 * FILE_BYTES, "less than half of the backups' data: {sent:?}");
+        // The primary sends each byte once, because one backup passes it on to the other.
+        ensure!(replicated > 2 * FILE_BYTES, "less than half of the replicated data: {sent:?}");
         ensure!(sent.iter().filter(|bytes| **bytes > 1 << 18).count() > 1, "{sent:?}");
         safe.members_are_equal()?;
 
