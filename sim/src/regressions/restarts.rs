@@ -1,6 +1,7 @@
 //! A process dies, and its disk keeps everything.
 
 use super::*;
+use brickfs_common::attr::SetAttr;
 use brickfs_common::ids::Gfid;
 use brickfs_records::handover::HandoverStep;
 use brickfs_replication::key::Key;
@@ -175,4 +176,25 @@ fn a_creation_that_is_killed_after_it_has_moved_a_stale_copy_away_leaves_no_hand
             make(name)
         });
     }
+}
+
+/// Quota rounds and moves take an unchanged life to mean that the set still has what it kept in memory (seed 10501254).
+#[test]
+fn two_primaries_that_begin_with_the_same_sequence_number_have_different_lives() {
+    play(volume(1, 2), |stage| {
+        let ask = |node: usize, question: fn(&SetEngine) -> u64| {
+            question(stage.process(node).server().unwrap().volume.lock().brick(SetId(0)).unwrap())
+        };
+        let next_seq = |node| ask(node, |engine| engine.next_stamp(Default::default()).position.seq);
+        while next_seq(0) < next_seq(1) {
+            stage.run(Fop::SetAttr { object: ROOT, set: SetAttr { perm: Some(0o755), ..SetAttr::default() } });
+        }
+        let [first, second] = [1, 0].map(|node| {
+            stage.promote(0, node);
+            stage.rest();
+            (ask(node, SetEngine::seq_before_life), ask(node, SetEngine::life))
+        });
+        assert_eq!(first.0, second.0, "the scene is not set");
+        assert_ne!(first.1, second.1);
+    });
 }

@@ -22,6 +22,7 @@ use crate::leases::Leases;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
+use brickfs_common::replicate::position::Position;
 use coordinator::Coordinator;
 use held::Held;
 use power_loss::{Phase, Recovery};
@@ -34,7 +35,10 @@ pub(super) struct Transactions {
     held: Held,
     coordinator: Coordinator,
     recovery: Recovery,
-    life: u64,
+    /// The last sequence number before this life.
+    seq_before: u64,
+    /// The epoch in which this life began.
+    epoch: u32,
     name_changes: u64,
 }
 
@@ -52,7 +56,14 @@ impl SetEngine {
     /// Identifies the process or primary term that serves the set. A power loss may have undone the unflushed work of
     /// an earlier life.
     pub fn life(&self) -> u64 {
-        self.transactions.life
+        // Each replica counts for itself, so two primaries can begin with the same number. That number is a time in
+        // microseconds, which leaves the top bits to the epoch.
+        self.transactions.seq_before ^ u64::from(self.transactions.epoch).reverse_bits()
+    }
+
+    /// The last sequence number before this life.
+    pub fn seq_before_life(&self) -> u64 {
+        self.transactions.seq_before
     }
 
     /// Counts the changes of claims, across restarts too. It tells a denied claim from an equal one that was made since.
@@ -90,8 +101,9 @@ pub fn load(set: &mut SetEngine) -> Result<(), Errno> {
     set.transactions.coordinator = Coordinator::restored(set.store.commits()?);
     set.transactions.held = held;
     set.restore_transit();
-    let seq = set.next_stamp(Timestamp::default()).position.seq;
-    (set.transactions.life, set.transactions.name_changes) = (seq - 1, seq);
+    let Position { epoch, seq } = set.next_stamp(Timestamp::default()).position;
+    (set.transactions.seq_before, set.transactions.name_changes) = (seq - 1, seq);
+    set.transactions.epoch = epoch;
     set.directories = Directories::new(seq - 1);
     Ok(())
 }

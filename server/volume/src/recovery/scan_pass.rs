@@ -256,7 +256,7 @@ impl<'a> SetScan<'a> {
 fn last_changed(site: Site<'_>) -> Result<VecDeque<Thing>, Stop> {
     site.with(|engine, _| {
         let mut effects = if engine.disk().lost_power() { engine.disk().log_records() } else { Vec::new() };
-        effects.retain(|effect| effect.position.seq <= engine.life());
+        effects.retain(|effect| effect.position.seq <= engine.seq_before_life());
         let keys = effects.iter().rev().map(keys_of).filter(|keys| !keys.is_empty()).take(LAST_EFFECTS).flatten();
         let thing = |key| match key {
             Key::Entry { parent, name } => Some(Thing::Name(parent, name)),
