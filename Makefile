@@ -340,6 +340,7 @@ lifetime: root tools
 	@SOAK=1 LIFETIME_SECONDS=$(LIFETIME_SECONDS) AREA=elastic TEST=random_operator_events tests/run.sh --no-capture
 
 # The example is built too, which shows that it uses only that release's API. Its lists of types need 0.3.0 and 0.4.0.
+# Lints are off, because a newer compiler can have new ones that the release denies.
 target/releases/%/bin:
 	@git cat-file -e $* 2>/dev/null || \
 	  { echo "commit $* is missing: use a clone with the full history (git fetch --unshallow)" >&2; exit 1; }
@@ -349,8 +350,8 @@ target/releases/%/bin:
 	cp -r client/examples $(@D)/source/client/
 	git merge-base --is-ancestor 83c2627 $* || : >$(@D)/source/client/examples/released_api/types.rs
 	git merge-base --is-ancestor a2e22de7 $* || : >$(@D)/source/client/examples/released_api/types_0_4.rs
-	cd $(@D)/source && CARGO_INCREMENTAL=0 $(CARGO) build --locked --target-dir target --workspace $(NOT_TESTED) \
-	  --bins --example released_api
+	cd $(@D)/source && CARGO_INCREMENTAL=0 RUSTFLAGS=--cap-lints=allow $(CARGO) build --locked --target-dir target \
+	  --workspace $(NOT_TESTED) --bins --example released_api
 	cp $(addprefix $(@D)/source/target/debug/,$(MAIN_BINARIES)) $@.new/
 	mv $@.new $@
 	rm -rf $(@D)/source
