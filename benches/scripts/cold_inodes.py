@@ -73,7 +73,13 @@ class Site:
                 time.sleep(PAUSE_SECONDS)
             running.result()
         took, slow = time.monotonic() - began, sum(ms for ms in times if ms > SLOW_MS) / 1000
-        figures = [took, statistics.median(times), statistics.quantiles(times, n=100)[-1], max(times), 100 * slow / took]
+        figures = [
+            took,
+            statistics.median(times),
+            statistics.quantiles(times, n=100)[-1],
+            max(times),
+            100 * slow / took,
+        ]
         print(f"{case:10}" + "".join(f"{figure:12.1f}" for figure in figures), flush=True)
 
 

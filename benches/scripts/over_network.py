@@ -322,7 +322,9 @@ def main() -> None:
     print(f"\n{lab}, medians of {args.rounds}")
     rows = summarise(args.systems, rounds)
     if args.json:
-        args.json.write_text(json.dumps({"settings": vars(args), "rows": rows, "rounds": rounds}, indent=1, default=str))
+        args.json.write_text(
+            json.dumps({"settings": vars(args), "rows": rows, "rounds": rounds}, indent=1, default=str)
+        )
 
 
 if __name__ == "__main__":
