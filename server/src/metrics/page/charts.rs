@@ -3,7 +3,7 @@
 use super::Badge;
 use crate::brick::history::{History, MINUTES};
 use brickfs_common::size_text::size;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// The height of a chart in its own units. Each minute is one unit wide.
 const HEIGHT: u64 = 100;
@@ -16,7 +16,7 @@ const SLOW_US: u64 = 50_000;
 const SLOW_FACTOR: u64 = 4;
 
 /// One bar for each minute that has a value. Values above `top` are cut off.
-fn bars(values: &[Option<u64>], top: u64, class: &str, label: &str) -> Markup {
+fn bars(values: &[Option<u64>], top: u64, class: &str, label: &str) -> Html {
     let bar = |(minute, value): (usize, &Option<u64>)| {
         let height = (u128::from((*value)?) * u128::from(HEIGHT) / u128::from(top.max(1))).clamp(4, HEIGHT.into());
         Some(format!("M{minute} {HEIGHT}v-{height}h.8v{height}z"))
@@ -29,7 +29,7 @@ fn bars(values: &[Option<u64>], top: u64, class: &str, label: &str) -> Markup {
 }
 
 /// The rates at which mounts have read and written. The histories count those bytes.
-pub(super) fn throughput<'a>(histories: impl IntoIterator<Item = &'a History>, now_ms: u64) -> Markup {
+pub(super) fn throughput<'a>(histories: impl IntoIterator<Item = &'a History>, now_ms: u64) -> Html {
     let hour = History::hour(histories, now_ms / 60_000);
     // The current minute is not over. Its first seconds alone would give a misleading peak.
     let seconds = |minute: usize| if minute + 1 == MINUTES { (now_ms / 1_000 % 60 + 1).max(15) } else { 60 };
@@ -71,7 +71,7 @@ impl Latency {
     }
 
     /// Its chart, on the scale of `all` bricks of the volume, which include this one.
-    pub(super) fn render(&self, all: &[&Latency]) -> Markup {
+    pub(super) fn render(&self, all: &[&Latency]) -> Html {
         if self.0.iter().all(Option::is_none) {
             return html! {};
         }

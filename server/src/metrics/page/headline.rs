@@ -4,7 +4,7 @@ use super::Badge;
 use brickfs_cluster::summary::{Incident, Severity, Space, Summary};
 use brickfs_common::health::Impact;
 use brickfs_common::size_text::size;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Most jobs that are listed.
 const JOBS_SHOWN: usize = 50;
@@ -19,7 +19,7 @@ pub(super) fn badge(state: Severity) -> Badge<'static> {
 }
 
 /// A meter with its figures. `missing` says what incomplete figures leave out.
-pub(super) fn space(space: &Space, missing: &str) -> Markup {
+pub(super) fn space(space: &Space, missing: &str) -> Html {
     html! {
         @if space.total_bytes > 0 {
             meter max="100" high="90" value=(space.used_percent()) {}
@@ -31,7 +31,7 @@ pub(super) fn space(space: &Space, missing: &str) -> Markup {
     }
 }
 
-pub(super) fn render(summary: &Summary) -> Markup {
+pub(super) fn render(summary: &Summary) -> Html {
     html! {
         h1 { "BrickFS " (badge(summary.state)) }
         p.headline { (summary.headline) }
@@ -49,7 +49,7 @@ pub(super) fn render(summary: &Summary) -> Markup {
     }
 }
 
-fn incident(problem: &Incident) -> Markup {
+fn incident(problem: &Incident) -> Html {
     let cause = problem.cause.name();
     html! {
         li {
@@ -59,7 +59,7 @@ fn incident(problem: &Incident) -> Markup {
     }
 }
 
-fn jobs(summary: &Summary) -> Markup {
+fn jobs(summary: &Summary) -> Html {
     html! {
         h2 { "Jobs" }
         table.jobs {

@@ -11,7 +11,7 @@ use brickfs_cluster::report::{ClusterReport, NodeReport};
 use brickfs_cluster::state::{NodeRole, VolumeState};
 use brickfs_cluster::summary::Summary;
 use brickfs_common::activity::Unanswered;
-use maud::{DOCTYPE, Markup, PreEscaped, html};
+use maud::{DOCTYPE, Html, html};
 use std::sync::Arc;
 
 /// Most mounts of one volume that are listed. The busiest are chosen.
@@ -40,15 +40,15 @@ enum Badge<'a> {
     Off(&'a str),
 }
 
-impl maud::Render for Badge<'_> {
-    fn render(&self) -> Markup {
+impl maud::ToHtml for Badge<'_> {
+    fn append_html_to(&self, output: &mut maud::Output) {
         let (class, text) = match *self {
             Badge::Good(text) => ("good", text),
             Badge::Warn(text) => ("warn", text),
             Badge::Bad(text) => ("bad", text),
             Badge::Off(text) => ("off", text),
         };
-        html! { span.badge.(class) { (text) } }
+        output.push(html! { span.badge.(class) { (text) } });
     }
 }
 
@@ -62,7 +62,7 @@ pub fn render(overview: Option<&Overview>) -> String {
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 link rel="icon" href="data:,";
                 title { "BrickFS: " (overview.map_or("unknown", |it| it.summary.state.name())) }
-                style { (PreEscaped(include_str!("page.css"))) }
+                style { (Html::from_already_escaped_const(include_str!("page.css"))) }
             }
             body {
                 @match overview {
@@ -75,7 +75,7 @@ pub fn render(overview: Option<&Overview>) -> String {
     page.into_string()
 }
 
-fn cluster(overview: &Overview) -> Markup {
+fn cluster(overview: &Overview) -> Html {
     let Overview { cluster, summary, verdict, volumes, unanswered } = overview;
     // A node that is down is among the problems already.
     let is_up = |name: &str| cluster.nodes.iter().any(|node| node.name == name && node.is_reachable);
@@ -100,7 +100,7 @@ fn cluster(overview: &Overview) -> Markup {
     }
 }
 
-fn node(node: &NodeReport, leader: Option<&str>) -> Markup {
+fn node(node: &NodeReport, leader: Option<&str>) -> Html {
     let state = match (node.is_reachable, node.unreachable_from.is_empty()) {
         (true, true) => Badge::Good("up"),
         (true, false) => Badge::Warn("partly reachable"),

@@ -15,7 +15,7 @@ use brickfs_common::health::{Cause, Impact};
 use brickfs_common::quota::report::{QuotaRow, QuotaState, WARN_PERCENT};
 use brickfs_common::size_text::size;
 use brickfs_common::volume_spec::has_checksums;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ pub(super) fn render(
     row: &SummaryVolume,
     verdict: &Verdict,
     now_ms: u64,
-) -> Markup {
+) -> Html {
     let rate = figures.per_second;
     html! {
         section {
@@ -60,7 +60,7 @@ pub(super) fn render(
     }
 }
 
-fn bricks(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict, now_ms: u64) -> Markup {
+fn bricks(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict, now_ms: u64) -> Html {
     let (health, reports) = (verdict.volume(&volume.map.name), verdict.sets(&volume.map.name));
     let mut sets: Vec<&SetMap> = volume.map.live_sets().collect();
     let hidden = sets.len().saturating_sub(SETS_MAX);
@@ -100,7 +100,7 @@ fn bricks(volume: &VolumeState, figures: &VolumeFigures, verdict: &Verdict, now_
     }
 }
 
-fn mounts(figures: &VolumeFigures) -> Markup {
+fn mounts(figures: &VolumeFigures) -> Html {
     let mounts =
         ActivityReport::merge([ActivityReport { mounts: figures.mounts.clone(), ..Default::default() }]).mounts;
     html! {
@@ -124,7 +124,7 @@ fn mounts(figures: &VolumeFigures) -> Markup {
     }
 }
 
-fn snapshots(figures: &SnapshotFigures) -> Markup {
+fn snapshots(figures: &SnapshotFigures) -> Html {
     let is_overdue = figures.interval_s.is_some_and(|interval| figures.age_s.is_none_or(|age| age > 2 * interval));
     html! {
         p.snapshots {
@@ -136,7 +136,7 @@ fn snapshots(figures: &SnapshotFigures) -> Markup {
     }
 }
 
-fn quotas(rows: &[QuotaRow]) -> Markup {
+fn quotas(rows: &[QuotaRow]) -> Html {
     let mut fullest: Vec<&QuotaRow> = rows.iter().collect();
     fullest.sort_by_key(|row| Reverse(row.percent()));
     html! {
@@ -168,7 +168,7 @@ fn quotas(rows: &[QuotaRow]) -> Markup {
     }
 }
 
-fn set_state(set: &SetMap, reports: &[SetReport]) -> Markup {
+fn set_state(set: &SetMap, reports: &[SetReport]) -> Html {
     let Some(report) = reports.iter().find(|report| report.set == set.id) else { return html! {} };
     let badge = match report.state.as_str() {
         state @ "whole" => Badge::Good(state),
@@ -178,7 +178,7 @@ fn set_state(set: &SetMap, reports: &[SetReport]) -> Markup {
     html! { (badge) }
 }
 
-fn brick_state(set: &SetMap, member: &MemberMap, volume: &VolumeFigures, health: &Health<'_>) -> Markup {
+fn brick_state(set: &SetMap, member: &MemberMap, volume: &VolumeFigures, health: &Health<'_>) -> Html {
     let (figures, id) = (figures_of(member, volume), member.brick.to_string());
     let name = format!("{}:{}", member.node_name, member.path);
     let state = match health.problems().iter().find(|problem| problem.brick.as_ref() == Some(&name)) {
@@ -200,7 +200,7 @@ fn brick_state(set: &SetMap, member: &MemberMap, volume: &VolumeFigures, health:
     }
 }
 
-fn disk(brick: Option<&BrickFigures>) -> Markup {
+fn disk(brick: Option<&BrickFigures>) -> Html {
     let Some(brick) = brick.filter(|brick| brick.total_bytes > 0) else { return html! {} };
     let used = brick.total_bytes.saturating_sub(brick.free_bytes);
     html! {
@@ -210,7 +210,7 @@ fn disk(brick: Option<&BrickFigures>) -> Markup {
     }
 }
 
-fn checksums(brick: Option<&BrickFigures>) -> Markup {
+fn checksums(brick: Option<&BrickFigures>) -> Html {
     let Some(figures) = brick.and_then(|brick| brick.checksums.as_ref()) else { return html! {} };
     let ledger = &figures.ledger;
     let age = match figures.scrub_age_s / 60 {
@@ -229,7 +229,7 @@ fn checksums(brick: Option<&BrickFigures>) -> Markup {
     }
 }
 
-fn rebalance(run: &ResizeStatus) -> Markup {
+fn rebalance(run: &ResizeStatus) -> Html {
     let name = match run.operation {
         Some(Operation::Rebalance) => "Rebalance",
         Some(Operation::RemoveBrick) => "Removal of bricks",
