@@ -194,7 +194,7 @@ fn two_primaries_that_begin_with_the_same_sequence_number_have_different_lives()
             stage.rest();
             (ask(node, SetEngine::seq_before_life), ask(node, SetEngine::life))
         });
-        assert_eq!(first.0, second.0, "the scene is not set");
+        assert_eq!(first.0, second.0, "the two primaries began with different sequence numbers");
         assert_ne!(first.1, second.1);
     });
 }

@@ -56,8 +56,8 @@ impl SetEngine {
     /// Identifies the process or primary term that serves the set. A power loss may have undone the unflushed work of
     /// an earlier life.
     pub fn life(&self) -> u64 {
-        // Each replica counts for itself, so two primaries can begin with the same number. That number is a time in
-        // microseconds, which leaves the top bits to the epoch.
+        // Each replica has its own sequence counter, so two primaries can begin with the same number, but not in the same
+        // epoch. The counter starts from the time in microseconds, so its top bits are free for the reversed epoch.
         self.transactions.seq_before ^ u64::from(self.transactions.epoch).reverse_bits()
     }
 
