@@ -18,6 +18,7 @@ use std::net::TcpListener;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 /// How long a node may take to start: it waits up to 3 s for its cluster.
@@ -57,13 +58,16 @@ pub struct Nodes {
     nodes: Vec<Node>,
 }
 
-/// A port of 127.0.0.1 that nobody listens on.
+/// A port of 127.0.0.1 that nobody listens on, and that this process has not been given before. An earlier port can
+/// look free because its node has not started yet, or is stopped.
 pub fn free_port() -> anyhow::Result<u16> {
-    eventually_ok("a free port", READY_TIMEOUT, || {
-        let port = rand::rng().random_range(PORTS);
-        TcpListener::bind(("127.0.0.1", port)).with_context(|| format!("port {port}"))?;
-        Ok(port)
-    })
+    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let start = rand::rng().random_range(PORTS);
+    let mut unused = (start..PORTS.end).chain(PORTS.start..start).filter(|port| !given.contains(port));
+    let port = unused.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).context("no port is free")?;
+    given.insert(port);
+    Ok(port)
 }
 
 /// `node-2` for 2.
@@ -421,5 +425,18 @@ impl Drop for Nodes {
         for process in self.nodes.iter_mut().filter_map(|node| node.process.take()) {
             let _ = process.kill(); // the directory's clearing looks again
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A thousand independent draws from [`PORTS`] would repeat about fifty ports.
+    #[test]
+    fn no_port_is_given_twice() -> anyhow::Result<()> {
+        let ports = (0..1_000).map(|_| free_port()).collect::<anyhow::Result<BTreeSet<u16>>>()?;
+        ensure!(ports.len() == 1_000, "only {} ports differ", ports.len());
+        Ok(())
     }
 }
