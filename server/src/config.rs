@@ -12,7 +12,7 @@ use brickfs_common::spelling::{parse_seconds, parse_switch};
 use brickfs_common::versions::Versions;
 use brickfs_common::volume_spec::is_node_name;
 use brickfs_host::config_file::{self, SERVER_CONFIG, SERVER_KEYS, Setting};
-use brickfs_host::{ip, log_filter};
+use brickfs_host::{ip, listener, log_filter};
 use clap::Parser;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -288,6 +288,12 @@ fn check(config: &Config, places: &Places) -> anyhow::Result<()> {
         if !(min..=CONNECTIONS_MAX).contains(&value) {
             return refuse(key, format!("{key} must be from {min} to {CONNECTIONS_MAX}, not {value}"));
         }
+    }
+    if let (Some(metrics), Some(listen)) = (config.metrics, config.listen)
+        && listener::overlap(metrics, listen)
+    {
+        let text = format!("metrics must have another port than listen, which is {listen}");
+        return refuse("metrics", text);
     }
     let (life_s, range) = (config.certificate_life.as_secs(), CERTIFICATE_LIFE_RANGE_S);
     if !range.contains(&life_s) {

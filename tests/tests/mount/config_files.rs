@@ -51,6 +51,7 @@ fn an_error_names_the_file_the_line_and_the_key() {
             ("brickd", "listen = ['127.0.0.1:1', '127.0.0.1:2']", "listen: give one value"),
             ("brickd", "advertise = ['no-port']", "advertise: 'no-port' is not an address"),
             ("brickd", "metrics = 'somewhere'", "metrics: must be a numeric"),
+            ("brickd", "metrics = '127.0.0.1:24180'", "metrics: must have another port than listen"),
             ("brickd", "log = 'loud'", "log: 'loud' is not a log level"),
             ("brickd", "certificate_life_s = '1s'", "certificate_life_s: must be from 5"),
             ("brickd", "Socket = '/twice'", "Socket: this key is already set"),
