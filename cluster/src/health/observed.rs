@@ -83,9 +83,11 @@ impl ObservedVolume {
         }
     }
 
-    /// How many items the primary still has to copy to a brick.
+    /// How many items the primary still has to copy to a brick. A count of 0 is left out, because the primary also
+    /// reports it before it has found out what the brick lacks.
     pub fn backlog(&self, primary: BrickId, brick: BrickId) -> Option<u64> {
-        self.bricks.get(&primary)?.left.iter().find(|(of, _)| *of == brick).map(|(_, count)| *count)
+        let (_, count) = self.bricks.get(&primary)?.left.iter().find(|(of, _)| *of == brick)?;
+        (*count > 0).then_some(*count)
     }
 }
 

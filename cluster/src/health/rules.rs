@@ -161,7 +161,7 @@ impl SetView<'_> {
         }
         let from_map = if set.held.contains_key(&brick) {
             Some(Fault::new(Cause::Held, "it has dropped out, and its set cannot spare it"))
-        } else if !set.in_sync.contains(&brick) || self.volume.backlog(set.primary, brick) > Some(0) {
+        } else if !set.in_sync.contains(&brick) || self.volume.backlog(set.primary, brick).is_some() {
             Some(Fault::new(Cause::OutOfSync, "it does not have all the data of its set yet"))
         } else if brick == set.primary && self.lacks_primary() {
             Some(Fault::new(Cause::NoPrimary, "it is the primary, but does not serve yet"))

@@ -77,6 +77,15 @@ fn a_whole_set_is_not_healthy_before_its_primary_serves_and_its_replicas_are_equ
 }
 
 #[test]
+fn a_heal_that_has_counted_nothing_yet_has_no_known_backlog() {
+    let (mut observed, primary, healed) = (healthy(2), BrickId([1; 16]), BrickId([2; 16]));
+    for (count, backlog) in [(0, None), (5, Some(5))] {
+        brick(&mut observed, 1).left = vec![(healed, count)];
+        assert_eq!(observed.volumes[0].backlog(primary, healed), backlog);
+    }
+}
+
+#[test]
 fn faults_from_older_and_newer_releases_count() {
     let mut observed = healthy(1);
     brick(&mut observed, 1).error = Some("a flush failed".into());
