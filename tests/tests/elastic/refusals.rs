@@ -94,6 +94,34 @@ fn a_dead_set_or_a_dead_new_node_is_refused() {
 }
 
 #[test]
+fn a_read_only_set_with_a_working_replica_is_not_given_up() {
+    case(MOUNT, |case| {
+        // Set 1 is on nodes 2 and 3, and needs both for writes.
+        let mut pool = Pool::start(case, 3, 2, 2)?;
+        pool.volume("set", &["min-in-sync", "2"])?.ok()?;
+        let mount = pool.mount("m")?;
+        make_files(mount.path(), "files", 40, 10)?;
+        mount.unmount()?;
+        let (tree, bricks) = (pool.tree()?, pool.bricks(1));
+        pool.nodes.kill(3)?;
+        eventually_ok("set 1 is read-only", PATIENCE, || {
+            let set = pool.json("status", &[])?["sets"][1].clone();
+            ensure!(set["held"][0]["brick"] == bricks[1] && set["primary"] == bricks[0], "{set:#}");
+            Ok(())
+        })?;
+
+        pool.must_refuse("remove-brick", &with(&bricks, &["force"]), &format!("{} still has its files", bricks[0]))?;
+        let refusal = pool.volume("remove-brick", &with(&bricks, &["start"]))?.refused(1)?;
+        ensure!(refusal.contains("is read-only") && !refusal.contains("force"), "{refusal}");
+
+        // The advice of both refusals saves the files.
+        pool.volume("replace-brick", &[&bricks[1], &brick_on(1, &pool.dir.join("new")), "--force"])?.ok()?;
+        pool.wait_healthy()?;
+        pool.tree()?.must_equal(&tree)
+    });
+}
+
+#[test]
 fn a_volume_starts_on_a_node_that_has_just_restarted() {
     case(&[Need::Root], |case| {
         let mut pool = Pool::start(case, 3, 1, 3)?;

@@ -31,6 +31,9 @@ pub(super) fn check_sets_ready(manager: &Manager, volume: &VolumeState) -> anyho
     let (map, disks) = (&volume.map, disks(manager, volume)?);
     let is_down = |set: &&SetMap| !disks.contains_key(&set.primary) || (volume.started && set.is_read_only());
     if let Some(set) = map.live_sets().find(is_down) {
+        if set.is_read_only() && disks.contains_key(&set.primary) && !set.held.contains_key(&set.primary) {
+            bail!("{} is read-only: {}", describe_set(map, set.id), advice_for_read_only(map));
+        }
         return Err(set_is_down(map, set.id));
     }
     if volume.started {
@@ -46,7 +49,7 @@ pub(super) fn check_sets_ready(manager: &Manager, volume: &VolumeState) -> anyho
     Ok(disks)
 }
 
-/// Refuses to give up a set whose files could still be moved. A set whose drain has ended may be given up although it
+/// Refuses to give up a set whose files could still be saved. A set whose drain has ended may be given up although it
 /// is up: that is the only way past a file that cannot be read.
 pub(super) fn check_beyond_saving(
     manager: &Manager,
@@ -58,17 +61,31 @@ pub(super) fn check_beyond_saving(
     let is_served = |brick: &BrickId| {
         disks.contains_key(brick) && served.iter().any(|it| it.brick == *brick && it.online && it.error.is_none())
     };
-    let is_up = |set: &SetMap| !set.is_read_only() && set.in_sync.iter().any(is_served);
     let has_ended = map.run().is_some_and(|run| matches!(run.state, RunState::Completed | RunState::Failed));
-    let mut given_up = map.live_sets().filter(|set| leaving.contains(&set.id));
-    match given_up.find(|set| is_up(set) && !(has_ended && map.is_leaving(set.id))) {
-        Some(set) => bail!(
+    let is_drained = |set: &SetMap| has_ended && map.is_leaving(set.id);
+    for set in map.live_sets().filter(|set| leaving.contains(&set.id) && !is_drained(set)) {
+        let is_survivor = |member: &&MemberMap| set.in_sync.contains(&member.brick) && is_served(&member.brick);
+        let Some(survivor) = set.members.iter().find(is_survivor) else { continue };
+        if set.is_read_only() {
+            bail!(
+                "{} is read-only, but {}:{} still has its files, and 'force' would lose them: {}",
+                describe_set(map, set.id),
+                survivor.node_name,
+                survivor.path,
+                advice_for_read_only(map)
+            );
+        }
+        bail!(
             "{} is up, and 'force' would lose its files: use 'start' to move them to the other sets, then 'commit'; \
              if 'start' cannot read the set, repair its file system first (see docs/repairs.md)",
             describe_set(map, set.id)
-        ),
-        None => Ok(()),
+        );
     }
+    Ok(())
+}
+
+fn advice_for_read_only(map: &VolumeMap) -> String {
+    format!("see 'brickctl volume status {}', and bring back or replace the bricks that the set lacks", map.name)
 }
 
 /// The file systems of this node's bricks of a volume. A directory that does not hold its brick, such as the mount point
