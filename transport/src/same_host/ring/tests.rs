@@ -3,7 +3,7 @@
 use super::*;
 use brickfs_proto::v1::Call;
 use std::sync::mpsc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 fn ends() -> (Outlet, Inlet) {
     let mapping = Arc::new(Mapping::make(RING_BYTES).unwrap().0);
@@ -34,6 +34,27 @@ fn the_ring_is_for_small_messages_whose_receiver_looks_while_there_is_room() {
     assert!(inlet.is_empty() && !inlet.expects_streamed() && !outlet.offer(&call(8, 0)));
 }
 
+/// What the receiver does during a round of three messages.
+#[derive(Clone, Copy, PartialEq)]
+enum Receiver {
+    /// It polls from before the round until its end, so all messages use the ring.
+    Polls,
+    /// It has stopped polling before the round, so all messages use the stream.
+    Sleeps,
+    /// It stops polling at a random moment. The scheduler decides the path, and may choose the same one in every round.
+    Races,
+}
+
+impl Receiver {
+    fn during(request: u64) -> Receiver {
+        match request / 3 % 20 {
+            1 => Receiver::Polls,
+            2 => Receiver::Sleeps,
+            _ => Receiver::Races,
+        }
+    }
+}
+
 #[test]
 fn a_receiver_that_stops_and_sleeps_at_any_moment_gets_each_message_once_and_in_order() {
     const COUNT: u64 = 30_000;
@@ -54,12 +75,19 @@ fn a_receiver_that_stops_and_sleeps_at_any_moment_gets_each_message_once_and_in_
     });
     let (mut from_stream, mut by_ring_count) = (None, 0);
     for request in 0..COUNT {
-        let mut looks_left = rand::random_range(0..200);
+        let receiver = Receiver::during(request);
+        let mut looks_left = if receiver == Receiver::Races { rand::random_range(0..200) } else { 0 };
+        let deadline = Instant::now() + Duration::from_secs(30);
         let next = loop {
-            inlet.set_looking(looks_left > 0);
+            inlet.set_looking(receiver == Receiver::Polls || looks_left > 0);
             if let Some(call) = inlet.take().unwrap() {
                 by_ring_count += 1;
                 break call;
+            }
+            if receiver == Receiver::Polls {
+                assert!(Instant::now() < deadline, "message {request} did not use the ring");
+                std::thread::yield_now();
+                continue;
             }
             if let Some(call) = from_stream.take() {
                 inlet.note_streamed();
@@ -73,6 +101,12 @@ fn a_receiver_that_stops_and_sleeps_at_any_moment_gets_each_message_once_and_in_
         };
         assert_eq!(next, call(request, length_of(request)));
         if request % 3 == 2 {
+            // The sender waits for the answer, so it sees this before it begins the next round.
+            match Receiver::during(request + 1) {
+                Receiver::Polls => inlet.set_looking(true),
+                Receiver::Sleeps => inlet.set_looking(false),
+                Receiver::Races => {}
+            }
             answer.send(()).unwrap();
         }
     }
