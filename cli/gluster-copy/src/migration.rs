@@ -1,6 +1,7 @@
 //! One run from start to end: the guards of the target, the walk, and the marker.
 
 use crate::args::{Action, Args};
+use crate::attributes::Attributes;
 use crate::compare::Comparer;
 use crate::contents::Contents;
 use crate::copy::Copier;
@@ -8,9 +9,10 @@ use crate::gluster::Volume;
 use crate::links::Links;
 use crate::marker::{Identity, Marker, State};
 use crate::mounts::{Mounts, Pair};
-use crate::node::{Node, Side};
+use crate::node::{Fault, Node, Side};
 use crate::records::{Finding, Records};
 use crate::report::Report;
+use crate::shards;
 use crate::survey::{Tally, survey};
 use crate::throttle::Throttle;
 use crate::walk::{Visitor, Walk};
@@ -76,6 +78,7 @@ impl Migration<'_> {
             Marker::new(identity, side, Pair { source, target }).write(brickfs)
         };
         mark(glusterfs, State::Ahead, State::Unfinished)?;
+        self.prepare_sharded_target().context("the root of the GlusterFS volume")?;
         let source_tally = Tally::new(side == Side::Source, self.contents.shard_root);
         self.walk(&Copier {
             contents: &self.contents,
@@ -94,6 +97,19 @@ impl Migration<'_> {
         let is_whole = self.report.counts().failed == 0;
         let source = if is_whole { State::Replaceable(source_tally.sum()) } else { State::Ahead };
         mark(fresh.as_ref().unwrap_or(glusterfs), source, target)
+    }
+
+    fn prepare_sharded_target(&self) -> Result<(), Fault> {
+        if let (Side::Target, Some(shard_root)) = (self.mounts.gluster_side, self.contents.shard_root) {
+            let root = self.roots.target;
+            let attributes = Attributes::of(root)?;
+            if shards::create_directories(root, shard_root)? {
+                // The walk relies on the time that the root had when it was opened.
+                attributes.apply(root, true)?;
+                root.sync()?;
+            }
+        }
+        Ok(())
     }
 
     fn survey_target(&self, root: &Node, shard_root: Option<&Node>) -> anyhow::Result<u64> {

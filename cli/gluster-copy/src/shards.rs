@@ -1,4 +1,4 @@
-//! Finds the shards of a GlusterFS file.
+//! Finds the shards of a GlusterFS file, and prepares a sharded volume for parallel changes.
 //!
 //! A write beyond the first shard leaves the file's times as they are. Shard N is the file `/.shard/GFID.N`, which a mount for
 //! geo-replication shows. A shard that is missing or empty is a hole.
@@ -7,6 +7,7 @@
 
 use crate::node::{Fault, Node, Stat};
 use crate::xattrs;
+use std::io::ErrorKind;
 use std::path::Path;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -78,6 +79,29 @@ impl Shards {
         // The replicas are listed in the order of their replies.
         let words = paths.split(|byte| b"() \0".contains(byte));
         Ok(Some((*shard.stat(), words.map(xxh3_64).fold(0, u64::wrapping_add))))
+    }
+}
+
+/// Makes GlusterFS create `/.shard` and `/.shard/.remove_me` in the target, by creating and removing an empty file. This must
+/// precede all parallel changes. `shard_root` is the mount that shows shards. Returns whether `root` was written to.
+///
+/// GlusterFS creates the first directory when a shard is first written, and both when a file is first removed. A concurrent
+/// call can find a directory before it has its layout. The client may then keep the incomplete layout, and fail writes and
+/// removals with `EIO`.
+pub fn create_directories(root: &Node, shard_root: &Node) -> Result<bool, Fault> {
+    if let Some(shards) = shard_root.child(".shard".as_ref())?
+        && shards.child(".remove_me".as_ref())?.is_some()
+    {
+        return Ok(false);
+    }
+    // If this run is killed in between, the next one removes the file like any other that only the target has.
+    match tempfile::Builder::new().prefix(".brickfs-gluster-copy.").tempfile_in(root.path()) {
+        // The copy must still be able to make room by its removals.
+        Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => Ok(false),
+        created => {
+            let path = root.check("create a file in", created)?.into_temp_path();
+            root.check("remove a file from", path.close()).map(|()| true)
+        }
     }
 }
 

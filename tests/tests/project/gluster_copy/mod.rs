@@ -68,6 +68,11 @@ fn every_kind_of_object_moves_in_and_the_way_back_ends_with_equal() {
 }
 
 #[test]
+fn the_first_removals_and_shards_of_a_volume_do_not_race_to_create_its_shard_directories() {
+    case(NEEDS, |case| scenario(case, "first_sharded_changes").map(drop));
+}
+
+#[test]
 fn data_is_written_in_large_blocks_and_synced() {
     case(NEEDS, |case| scenario(case, "large_synced_writes").map(drop));
 }

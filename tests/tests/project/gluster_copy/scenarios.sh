@@ -345,6 +345,33 @@ there_and_back() {
   [ "$(ls outside)" = kept ] || fail "a symbolic link was followed"
 }
 
+# GlusterFS can fail parallel removals and writes with EIO while it creates /.shard and /.shard/.remove_me.
+first_sharded_changes() {
+  create_sharded
+  mkdir app/dir{1..16}
+  touch app/dir{1..16}/removed
+  tool 0 copy old new
+  [ ! -e disk/old0/.shard ] || fail "the volume has had a shard or a removal already"
+
+  # The race is rare. So this checks that the directories come from a step of their own, which leaves no other trace.
+  tool 0 --back copy new old
+  says ' 0 updated, 0 removed'
+  ends 0 ls -d disk/old{0,1}/.shard/.remove_me
+  must_match
+
+  # Parallel removals and first shards must succeed on a new volume, also if its bricks are slow to create directories.
+  create slow features.shard on features.shard-block-size 4MB
+  mount_gluster slow old
+  mkdir old/dir{1..16}
+  touch old/dir{1..16}/removed
+  rm new/dir*/removed
+  for directory in new/dir{1..8}; do put "$directory/large" 5 written; done
+  g volume set slow delay-gen posix delay-gen.enable mkdir delay-gen.delay-percentage 100 delay-gen.delay-duration 30000
+  tool 0 --force --back copy new old
+  says ' 16 removed'
+  is_equal --back new old
+}
+
 large_synced_writes() {
   create_old
   mkdir app/dir
