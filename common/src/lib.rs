@@ -9,6 +9,7 @@ pub mod activity;
 pub mod attr;
 pub mod capacity;
 pub mod cluster;
+pub mod coding;
 pub mod errno;
 pub mod file_handles;
 pub mod fop;
