@@ -29,6 +29,7 @@ macro_rules! for_each_option {
         $convert($map, "schedule-starved", $($volume)+.schedule_starved)?;
         $convert($map, "restore-skips", $($volume)+.restore_skips)?;
         $convert($map, "missed-restore", $($volume)+.missed_restore)?;
+        $convert($map, "coding", $($volume)+.coding)?;
     };
 }
 

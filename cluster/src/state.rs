@@ -12,6 +12,7 @@ use brickfs_common::cluster::ca_rotation::CaState;
 use brickfs_common::cluster::elastic::Progress;
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
 use brickfs_common::cluster::token::{TokenHash, TokenState};
+use brickfs_common::coding::Coding;
 use brickfs_common::ids::{BrickId, CertSerial, ClusterId, GrantKey, NodeId, VolumeId};
 use brickfs_common::quota::Quotas;
 use brickfs_common::scrub::Pass;
@@ -118,6 +119,9 @@ pub struct VolumeState {
     /// The number of the last restore that has left out a brick.
     #[serde(default, skip_serializing_if = "is_default")]
     pub missed_restore: Option<u64>,
+    /// Its erasure code, from cluster version 10. Once set, it stays set, because files may still have coded data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coding: Option<Coding>,
 }
 
 impl ClusterState {
@@ -211,6 +215,7 @@ impl VolumeState {
             schedule_starved: Default::default(),
             restore_skips: Default::default(),
             missed_restore: Default::default(),
+            coding: None,
         }
     }
 
@@ -237,6 +242,7 @@ impl VolumeState {
             || self.mirrors != other.mirrors
             || self.pending_quotas != other.pending_quotas
             || self.drained_sets != other.drained_sets
+            || self.coding != other.coding
     }
 
     /// Its type as `volume info` prints it.

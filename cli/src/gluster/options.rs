@@ -1,6 +1,8 @@
 //! GlusterFS's names for volume options, and other spellings of their values.
 
 use anyhow::bail;
+use brickfs_cluster::command::coding::{CODING_IDLE, bad_idle};
+use brickfs_common::spelling::parse_duration_ms;
 use brickfs_common::volume_spec::{
     CHECKSUMS, MIN_FREE_DISK, REBALANCE_THROTTLE, SCRUB_INTERVAL, SCRUB_THROTTLE, find_option, respell_value, shorten,
 };
@@ -24,9 +26,12 @@ pub fn respell(key: &mut String, value: Option<&mut String>) -> anyhow::Result<(
     if let Ok(option) = find_option(name) {
         option.key.clone_into(key);
     }
-    if let Some(value) = value
-        && let Some(respelled) = respell_value(key, value)
-    {
+    let Some(value) = value else { return Ok(()) };
+    if key == CODING_IDLE {
+        // The cluster also takes shorter times, which only the simulator should use.
+        let idle_ms = parse_duration_ms(value).filter(|ms| *ms >= 1_000).ok_or_else(|| bad_idle(value))?;
+        *value = format!("{idle_ms}ms");
+    } else if let Some(respelled) = respell_value(key, value) {
         *value = respelled;
     }
     Ok(())
@@ -44,4 +49,19 @@ fn advice_for(key: &str) -> Option<&'static str> {
         "features.shard" => "create a striped volume with 'brickctl volume create --stripe N'",
         _ => return None,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn coding_idle_takes_a_second_or_more() {
+        let sent = |typed: &str| {
+            let mut value = typed.to_owned();
+            respell(&mut CODING_IDLE.to_owned(), Some(&mut value)).ok().map(|()| value)
+        };
+        assert_eq!(["1s", "1.5 min"].map(sent), ["1000ms", "90000ms"].map(|it| Some(it.to_owned())));
+        assert_eq!(["999ms", "0s", "60", "off"].map(sent), [None, None, None, None]);
+    }
 }

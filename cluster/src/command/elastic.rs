@@ -1,5 +1,6 @@
 //! Commands that add sets to a volume, start and steer runs, and remove sets. `cluster::elastic` has the state.
 
+use crate::command::coding::{Feature, check_supported};
 use crate::command::volume::{check_bricks, follow_options, new_sets};
 use crate::command::{CreateVolume, NewBrick, Refusal};
 use crate::snapshot::drained;
@@ -138,6 +139,7 @@ fn check_no_run(map: &VolumeMap) -> Result<(), ResizeRefusal> {
 
 /// The checks of add-brick that need no look at the bricks themselves.
 pub fn check_addition(volume: &VolumeState, bricks: usize) -> Result<(), Refusal> {
+    check_supported(volume, Feature::Resizing)?;
     let (name, replica) = (volume.map.name.clone(), volume.replica);
     let group = usize::from(replica) * usize::from(volume.stripe);
     if volume.stripe > 1 && (bricks == 0 || !bricks.is_multiple_of(group)) {

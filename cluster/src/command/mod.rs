@@ -5,6 +5,7 @@
 //! One file for each topic has the operands of its commands and what they do.
 
 pub mod client;
+pub mod coding;
 pub mod elastic;
 pub mod mirror;
 pub mod node;
@@ -239,6 +240,9 @@ impl Command {
             Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } => 7,
             Command::Snapshot { action, .. } => action.needs_version(),
             Command::Mirror { .. } => brickfs_common::versions::CLUSTER_VERSION_0_5,
+            Command::SetOption { key, .. } if key == coding::CODING || key == coding::CODING_IDLE => {
+                brickfs_common::versions::CLUSTER_VERSION_0_6
+            }
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
                 if key == brickfs_common::volume_spec::JOB_BUDGET
                     || key == brickfs_common::volume_spec::CHANGE_INDEX_MIB
@@ -292,6 +296,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
     if needed > state.cluster_version {
         return Err(Refusal::NeedsVersion { needed, version: state.cluster_version });
     }
+    coding::check_command(state, command)?;
     let mut next = state.clone();
     match command {
         Command::CreateVolume(create) => volume::create(&mut next, create, None)?,
@@ -299,7 +304,11 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::StartVolume { name } => volume::start(&mut next, name)?,
         Command::StopVolume { name } => volume::stop(&mut next, name)?,
         Command::DeleteVolume { name } => volume::delete(&mut next, name)?,
-        Command::SetOption { name, key, value } => volume::set_option(&mut next, name, key, value)?,
+        Command::SetOption { name, key, value } => match key.as_str() {
+            coding::CODING => coding::set_code(&mut next, name, value)?,
+            coding::CODING_IDLE => coding::set_idle(&mut next, name, value)?,
+            _ => volume::set_option(&mut next, name, key, value)?,
+        },
         Command::ResetOption { name, key } => volume::reset_option(&mut next, name, key.as_deref())?,
         Command::Scrub { name, action, seen, now_ms } => volume::scrub(&mut next, name, *action, *seen, *now_ms)?,
         Command::Quota { volume, action } => volume::by_id_mut(&mut next, *volume)?.quotas.apply(action)?,

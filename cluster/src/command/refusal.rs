@@ -27,6 +27,9 @@ pub enum Refusal {
     /// A command that does not fit the volume's mirrors.
     #[error(transparent)]
     Mirror(#[from] super::mirror::MirrorRefusal),
+    /// A command that does not fit the volume's erasure code.
+    #[error(transparent)]
+    Coding(#[from] super::coding::CodingRefusal),
     /// A step that does not fit the state of the CA rotation.
     #[error(transparent)]
     Ca(#[from] crate::ca_rotation::CaRefusal),

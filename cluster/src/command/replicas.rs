@@ -1,6 +1,7 @@
 //! Changes the replica count of a volume: `add-brick --replica` and `remove-brick --replica`. One command changes every replica
 //! set, so all sets always have the same number of members.
 
+use crate::command::coding::{Feature, check_supported};
 use crate::command::elastic::check_idle;
 use crate::command::volume::{check_bricks, follow_options};
 use crate::command::{CreateVolume, NewBrick, Refusal};
@@ -95,6 +96,7 @@ fn check_change(state: &ClusterState, volume: &VolumeState, to: u16, given: usiz
 
 /// The checks of an addition that need only the number of bricks. Returns the number of bricks per set.
 pub fn check_addition(state: &ClusterState, volume: &VolumeState, to: u16, given: usize) -> Result<usize, Refusal> {
+    check_supported(volume, Feature::ReplicaCount)?;
     if to <= volume.replica {
         return Err(ReplicasRefusal::NotMore { name: volume.map.name.clone(), count: volume.replica }.into());
     }

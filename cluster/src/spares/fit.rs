@@ -82,7 +82,7 @@ pub(super) fn needed_bytes(volume: &ObservedVolume, set: &SetMap) -> u64 {
 
 fn replicated_sets(volumes: &[ObservedVolume]) -> impl Iterator<Item = (&ObservedVolume, &SetMap)> {
     let sets = volumes.iter().flat_map(|volume| volume.state.map.live_sets().map(move |set| (volume, set)));
-    sets.filter(|(_, set)| set.members.len() > 1)
+    sets.filter(|(volume, set)| set.members.len() > 1 && volume.state.coding.is_none())
 }
 
 fn name_some(names: Vec<String>) -> Option<String> {
@@ -110,11 +110,15 @@ pub fn remark(volumes: &[ObservedVolume], disk: &SpareDisk) -> Result<Option<Str
     let shared = name_some(shared).map(|names| format!("it cannot replace {names} on the same disk"));
     let too_small = name_some(too_small).map(|names| format!("it is too small for the data of {names}"));
     let smaller = name_some(smaller).map(|names| format!("it would shrink {names}"));
-    let parts = Vec::from_iter([shared, too_small, smaller].into_iter().flatten());
+    let is_useless = !has_use && shared.is_some();
+    let coded = volumes.iter().filter(|volume| volume.state.coding.is_some());
+    let coded = name_some(coded.map(|volume| format!("'{}'", volume.state.map.name)).collect());
+    let coded = coded.map(|names| format!("it cannot replace the erasure-coded bricks of {names}"));
+    let parts = Vec::from_iter([shared, too_small, smaller, coded].into_iter().flatten());
     match parts.is_empty() {
         true => Ok(None),
-        false if has_use => Ok(Some(parts.join("; "))),
-        false => Err(parts.join("; ")),
+        false if is_useless => Err(parts.join("; ")),
+        false => Ok(Some(parts.join("; "))),
     }
 }
 

@@ -54,6 +54,7 @@ fn find<'a>(state: &'a ClusterState, like: &VolumeState) -> Option<&'a VolumeSta
 mod tests {
     use super::*;
     use brickfs_cluster::command::{Command, CreateVolume, NewBrick, apply};
+    use brickfs_common::coding::{Coding, Geometry};
     use brickfs_common::ids::{BrickId, ClusterId, NodeId};
 
     const NODE: NodeId = NodeId([1; 16]);
@@ -78,6 +79,15 @@ mod tests {
 
     fn map(state: &ClusterState, name: &str) -> VolumeMap {
         state.volumes[name].map.clone()
+    }
+
+    #[test]
+    fn bricks_hear_of_an_erasure_code_although_the_map_stays() {
+        let plain = run(&ClusterState::of_one_node(ClusterId([9; 16]), NODE, "node-1"), &[create("a", 1), start("a")]);
+        let mut coded = plain.clone();
+        let coding = Coding { geometry: Geometry::new(2, 1).unwrap(), is_on: true, idle_ms: Coding::IDLE_MS };
+        Arc::make_mut(coded.volumes.get_mut("a").unwrap()).coding = Some(coding);
+        assert_eq!(plan_steps(&plain, &coded), [Step::Update(map(&plain, "a"))]);
     }
 
     #[test]
