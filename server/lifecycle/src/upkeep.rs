@@ -17,12 +17,13 @@ use brickfs_volume::quotas::surveys;
 use brickfs_volume::recovery::pending_scan;
 use brickfs_volume::replication;
 use brickfs_volume::sessions::{leases, locks, orphans};
-use brickfs_volume::{Slot, State, Volume};
+use brickfs_volume::{Slot, State, Volume, coding};
 use tokio::time::Instant;
 
-/// Ends expired client leases, deletes orphans and starts a recovery scan that is due. Call it every second.
+/// Ends expired client leases, deletes orphans, and starts the erasure coder and a recovery scan that is due. Call it every second.
 pub fn tick_clients(volume: &Volume) {
     orphans::tick(volume);
+    coding::tick(volume);
     let mut state = volume.lock();
     forget_ended(&mut state);
     let is_due = state.scans.take_due(Instant::now());

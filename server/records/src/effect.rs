@@ -222,6 +222,9 @@ pub enum Step {
     Handover(HandoverStep),
     /// Gives an object the project of a quota, and keeps its times (cluster version 7).
     Tag { gfid: [u8; 16], project: u32 },
+    /// Ends an effect that moves rows of a file between plain and coded storage, which no program may notice (cluster version
+    /// 10). It restores what a write or a punch before it has changed, and stores or removes a numbered page of the row map.
+    Rows { gfid: [u8; 16], mtime: Timestamp, capability: Option<Vec<u8>>, page: Option<(u32, Option<Vec<u8>>)> },
 }
 
 /// What the log of a member says beside its effects.
@@ -274,6 +277,7 @@ impl Step {
             Step::Link { gfid, .. } | Step::Unlink { gfid, .. } | Step::RemoveDir { gfid } => Some(Gfid(*gfid)),
             Step::Move { gfid, .. } | Step::Exchange { second: gfid, .. } => Some(Gfid(*gfid)),
             Step::SetAttr { gfid, .. } | Step::Xattr { gfid, .. } | Step::Fallocate { gfid, .. } => Some(Gfid(*gfid)),
+            Step::Rows { gfid, .. } => Some(Gfid(*gfid)),
             _ => None,
         }
     }
@@ -360,6 +364,7 @@ impl std::fmt::Display for Step {
             Step::DeleteOrphan { gfid } => ("delete orphan", *gfid),
             Step::TouchFrom { gfid, .. } => ("touch directory from elsewhere", *gfid),
             Step::Tag { gfid, .. } => ("tag", *gfid),
+            Step::Rows { gfid, .. } => ("rows", *gfid),
             Step::Note(_) => ("note", [0; 16]),
             Step::Handover(step) => ("hand over", step.gfid().0),
         };
@@ -575,6 +580,13 @@ mod tests {
             assert_eq!(hex, golden, "{step}");
             assert_eq!(&postcard::from_bytes::<Step>(&bytes).unwrap(), step);
         }
+    }
+
+    #[test]
+    fn the_step_for_coded_rows_keeps_its_golden_bytes() {
+        let (mtime, page) = (Timestamp { sec: 5, nsec: 300 }, Some((2, Some(vec![9]))));
+        let bytes = postcard::to_vec(&Step::Rows { gfid: A, mtime, capability: None, page }).unwrap();
+        assert_eq!(bytes, [&[26][..], &A, &[10, 172, 2, 0, 1, 2, 1, 1, 9]].concat());
     }
 
     #[test]

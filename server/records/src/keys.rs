@@ -160,7 +160,7 @@ impl Keys {
             Step::TouchDir { gfid, subdirs: Some(_) } => self.object(gfid),
             Step::TouchDir { gfid, subdirs: None } => self.touch(gfid),
             Step::RemoveDir { gfid } => self.loser(gfid, Rest::Gone),
-            Step::Xattr { gfid, .. } | Step::Tag { gfid, .. } => self.object(gfid),
+            Step::Xattr { gfid, .. } | Step::Tag { gfid, .. } | Step::Rows { gfid, .. } => self.object(gfid),
             Step::Inherit { copy } => self.object(&copy.gfid),
             Step::SetAttr { gfid, size, .. } => {
                 self.object(gfid);

@@ -49,6 +49,8 @@ pub const HAS_DEFAULT_ACL: u16 = 4;
 pub const IS_UNNAMED: u16 = 256;
 /// The object stands in for one that a heal could not read. Its data or its listing gives EIO.
 pub const IS_STAND_IN: u16 = 512;
+/// The file may have a row map, and with it coded rows. The flag is set before the first page, and is never cleared.
+pub const HAS_ROW_MAP: u16 = 1024;
 
 /// The record of one object.
 #[derive(Clone, PartialEq, Eq, Debug)]

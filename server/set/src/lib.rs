@@ -5,6 +5,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests take their seeds from the environment"))]
 
 pub mod admission;
+pub mod coding;
 pub mod commit;
 pub mod directories;
 pub mod effects;
@@ -73,6 +74,7 @@ pub struct SetEngine {
     replication: replication::Replication,
     quotas: quotas::QuotaState,
     snapshots: snapshots::State,
+    coding: coding::State,
     jobs: Jobs,
     comparisons: replication::comparison::Sessions,
     /// The cache leases of the shard.
@@ -97,6 +99,7 @@ impl SetEngine {
             replication: Default::default(),
             quotas: Default::default(),
             snapshots: Default::default(),
+            coding: Default::default(),
             leases: Default::default(),
             acting_for: None,
             position,

@@ -82,6 +82,10 @@ const CLUSTER_7: &str = "cluster-7";
 const CLUSTER_8: &str = "cluster-8";
 /// The same for version 9 and release 0.4.0.
 const CLUSTER_9: &str = "cluster-9";
+/// The feature of a brick that has stored a fragment. Its files may have holes in place of coded rows.
+const FRAGMENTS: &str = "fragments";
+/// The features that this release supports.
+const KNOWN: [&str; 7] = [ELASTIC, COMPACT_META, STRIPES, CLUSTER_7, CLUSTER_8, CLUSTER_9, FRAGMENTS];
 
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct NotedLayout {
@@ -130,6 +134,11 @@ pub fn note_cluster_8(brick_dir: &Path) -> anyhow::Result<()> {
 /// Marks the brick so that releases before 0.5.0 refuse it.
 pub fn note_cluster_9(brick_dir: &Path) -> anyhow::Result<()> {
     note_feature(brick_dir, CLUSTER_9)
+}
+
+/// Marks the brick so that releases without erasure coding refuse it, instead of serving coded rows as holes.
+pub fn note_fragments(brick_dir: &Path) -> anyhow::Result<()> {
+    note_feature(brick_dir, FRAGMENTS)
 }
 
 fn note_feature(brick_dir: &Path, feature: &str) -> anyhow::Result<()> {
@@ -298,11 +307,7 @@ pub fn parse_identity(brick_dir: &Path, text: &[u8]) -> anyhow::Result<BrickIden
         bail!("{} has format version {version}, this brickd reads version {FORMAT_VERSION}", brick_dir.display());
     }
     let file: FormatFile = serde_json::from_value(value).with_context(damaged)?;
-    if let Some(feature) = file
-        .features
-        .iter()
-        .find(|feature| ![ELASTIC, COMPACT_META, STRIPES, CLUSTER_7, CLUSTER_8, CLUSTER_9].contains(&feature.as_str()))
-    {
+    if let Some(feature) = file.features.iter().find(|feature| !KNOWN.contains(&feature.as_str())) {
         bail!("{} needs the feature '{feature}', which this brickd does not support", brick_dir.display());
     }
     Ok(file.identity)

@@ -10,6 +10,7 @@ pub mod adopt;
 pub mod aside;
 pub mod barrier_stamp;
 pub mod checksums;
+pub mod coded;
 mod commit_stamp;
 pub mod condition;
 pub mod disk_test;
@@ -19,6 +20,7 @@ mod errors_tests;
 mod feed;
 pub mod files;
 pub mod format;
+pub mod fragments;
 pub mod fs;
 mod gfids;
 pub mod heal;
@@ -143,7 +145,7 @@ pub type NameReader = Box<dyn FnOnce() -> Result<Vec<Vec<u8>>, Errno> + Send>;
 
 /// The store of one brick without the means to change its contents, which are in `WritableStore`. Lookups take
 /// `&mut self` because they fill caches.
-pub trait BrickStore: FileStore + HealStore + BrickCondition + usage::UsageStore + Send + 'static {
+pub trait BrickStore: FileStore + coded::CodedStore + HealStore + BrickCondition + usage::UsageStore + Send + 'static {
     /// The device of the brick's file system: bricks of one device share journal and power loss.
     fn device(&self) -> u64;
     /// Free and total space of that file system.

@@ -11,6 +11,7 @@
 #![allow(missing_docs, reason = "only the server's other crates use these items")]
 
 pub mod checkpoints;
+pub mod coding;
 pub mod data;
 pub mod images;
 pub mod namespace;

@@ -4,7 +4,7 @@
 
 use super::peer_call::{Described, PeerCall, PeerReply};
 use super::rebalance::{Site, calls, late_claims, retired};
-use super::{Volume, quotas, snapshots};
+use super::{Volume, coding, quotas, snapshots};
 use crate::namespace::unreadable_names;
 use crate::namespace::{directories, listing, prefetch};
 use crate::recovery::{lost_and_found, transactions};
@@ -123,6 +123,9 @@ impl Volume {
         }
         if let PeerCall::Snapshot(call) = call {
             return snapshots::serve(self, to, call).await.map(PeerReply::Snapshot);
+        }
+        if let PeerCall::Fragment(call) = call {
+            return Box::pin(coding::serve(self, to, *call)).await.map(|reply| PeerReply::Fragment(Box::new(reply)));
         }
         if let PeerCall::Prepare { coordinator, .. } | PeerCall::LockRenames { coordinator, .. } = &call
             && *coordinator == to
@@ -357,7 +360,7 @@ fn serve_now(set: &mut SetEngine, context: &Context, call: &PeerCall) -> Result<
         PeerCall::Barrier | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) | PeerCall::Snapshot(_) => {
             Err(Errno::EPROTO.into())
         }
-        PeerCall::Image(_) | PeerCall::SyncNames => Err(Errno::EPROTO.into()),
+        PeerCall::Image(_) | PeerCall::SyncNames | PeerCall::Fragment(_) => Err(Errno::EPROTO.into()),
         PeerCall::Ask { tx } => coordinator::state_of(set, tx).map(PeerReply::Tx),
         PeerCall::Touch { dir, set: from, touch, subdirs } => {
             let step = Step::TouchFrom { gfid: dir.0, set: *from, touch: *touch, subdirs: *subdirs };

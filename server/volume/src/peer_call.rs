@@ -3,7 +3,7 @@
 
 use super::rebalance::calls::{Call, Reply};
 use super::stripes::pieces;
-use super::{quotas, snapshots};
+use super::{coding, quotas, snapshots};
 use brickfs_common::attr::Attr;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{ClientId, Gfid, SetId, TxId};
@@ -81,6 +81,8 @@ pub enum PeerCall {
     Image(crate::images::Call),
     /// Makes this set's names and attributes durable, without the data of its files.
     SyncNames,
+    /// A call to one brick about its fragments. Since cluster version 10.
+    Fragment(Box<coding::Call>),
 }
 
 impl PeerCall {
@@ -149,6 +151,7 @@ impl PeerCall {
             }
             PeerCall::Barrier | PeerCall::SyncNames | PeerCall::Ask { .. } | PeerCall::Outbox { .. } => Phase::Asking,
             PeerCall::UnlockRenames { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) => Phase::Asking,
+            PeerCall::Fragment(_) => Phase::Asking,
         }
     }
 
@@ -163,7 +166,7 @@ impl PeerCall {
             PeerCall::Ask { .. } | PeerCall::Outbox { .. } | PeerCall::Barrier | PeerCall::Touch { .. } => false,
             PeerCall::GetAttr { .. } | PeerCall::DropClaim { .. } | PeerCall::Reclaim { .. } => false,
             PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => false,
-            PeerCall::Elastic(_) | PeerCall::Snapshot(_) | PeerCall::Image(_) => false,
+            PeerCall::Elastic(_) | PeerCall::Snapshot(_) | PeerCall::Image(_) | PeerCall::Fragment(_) => false,
             PeerCall::Quota(call) => matches!(**call, quotas::calls::Call::TagDirectory { .. }),
             PeerCall::Stripe(call) => matches!(call.action, pieces::Action::Permit),
             PeerCall::AccessAcl { .. } | PeerCall::TouchFor { .. } | PeerCall::SyncNames => false,
@@ -233,6 +236,8 @@ pub enum PeerReply {
     Snapshot(snapshots::Reply),
     /// To `Image`.
     Image(crate::images::Reply),
+    /// To `Fragment`.
+    Fragment(Box<coding::Reply>),
 }
 
 impl PeerCall {

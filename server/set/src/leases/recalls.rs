@@ -95,6 +95,8 @@ fn add_step(Changed { named, others, transaction, .. }: &mut Changed, step: &Ste
         Step::Copy { .. } | Step::Follow { .. } | Step::Inherit { .. } | Step::DropClaim { .. } => {}
         // No program sees a project.
         Step::Tag { .. } => {}
+        // Nor does it see whether a row is coded.
+        Step::Rows { .. } => {}
         Step::Prepare { .. } | Step::Flushed { .. } | Step::Forget { .. } | Step::Note(_) => {}
     }
 }

@@ -74,6 +74,7 @@ pub fn version_of_call(call: &PeerCall) -> u32 {
         PeerCall::Inherit { .. } | PeerCall::Follow { .. } | PeerCall::MakeLostAndFound { .. } => 1,
         PeerCall::Elastic(call) => call.version(),
         PeerCall::AccessAcl { .. } => 2,
+        PeerCall::Fragment(_) => 6,
         PeerCall::Image(_) | PeerCall::SyncNames => 4,
         PeerCall::PrepareFor { .. } | PeerCall::TouchFor { .. } | PeerCall::Quota(_) | PeerCall::Snapshot(_) => 3,
     }

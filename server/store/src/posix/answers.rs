@@ -256,6 +256,7 @@ impl BrickStore for PosixStore {
         let mut stat = register::note_object(self, gfid, stat)?;
         if meta.kind == Kind::File {
             tracked::correct_stat(&self.checksums, gfid, &mut stat);
+            super::row_maps::count_blocks(self, &meta, &mut stat);
         }
         if meta.is_stand_in() {
             // Programs do not read a file without a size or blocks, and would take it for empty.

@@ -82,6 +82,7 @@ impl PosixStore {
             Step::Tag { gfid, project } => {
                 self.rewrite_meta(&Gfid(*gfid), |meta| (meta.project, meta.position) = (*project, at.position))
             }
+            Step::Rows { .. } => super::row_maps::apply(self, step, at),
             Step::Note(_) => Ok(()),
             Step::Handover(step) => handover::apply_handover(self, step, at),
         }

@@ -76,7 +76,7 @@ fn objects_of(step: &Step) -> Vec<[u8; 16]> {
         Step::Unlink { gfid, .. } | Step::RemoveDir { gfid } | Step::DeleteOrphan { gfid } => vec![*gfid],
         Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } | Step::Tag { gfid, .. } => vec![*gfid],
         Step::SetAttr { gfid, size, .. } => size.map(|_| *gfid).into_iter().collect(),
-        Step::Xattr { gfid, .. } | Step::Link { gfid, .. } => vec![*gfid],
+        Step::Xattr { gfid, .. } | Step::Link { gfid, .. } | Step::Rows { gfid, .. } => vec![*gfid],
         Step::Move { replaced, .. } => replaced.iter().map(|(gfid, _)| *gfid).collect(),
         Step::Finish { items, .. } => items.iter().filter_map(of_item).collect(),
         Step::Release { parked, .. } => parked.iter().map(|(_, gfid, _)| *gfid).collect(),

@@ -1,7 +1,8 @@
 //! File data on a POSIX brick: an open file is a descriptor.
 
-use super::{PosixStore, errno, handle_path, syncing, tracked};
+use super::{PosixStore, errno, handle_path, row_maps, syncing, tracked};
 use crate::BrickStore as _;
+use crate::coded::CodedStore as _;
 use crate::files::{Allocation, Blocks, DataFile, FileStore, Flush, OpenFile, Reserved};
 use crate::fs::{self, File};
 use crate::posix::parts;
@@ -119,7 +120,11 @@ impl FileStore for PosixStore {
             _ => return Err(Errno::EINVAL),
         };
         self.refuse_stand_in(gfid)?;
-        tracked::open(self, gfid)?.seek(self.disk, to)
+        let (file, disk) = (tracked::open(self, gfid)?, self.disk);
+        match self.row_map(gfid)? {
+            Some(map) => row_maps::seek(&map, file.size()?, to, |to| file.seek(disk, to)),
+            None => file.seek(disk, to),
+        }
     }
 
     fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno> {

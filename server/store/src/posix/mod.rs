@@ -50,6 +50,7 @@ mod prefetch;
 mod ranges;
 pub(crate) mod records;
 mod redo;
+mod row_maps;
 mod seen;
 mod speculation;
 mod syncing;
@@ -172,6 +173,7 @@ pub struct PosixStore {
     dirs: DescriptorCache,
     files: DescriptorCache,
     metas: LruCache<Gfid, Meta>,
+    row_maps: row_maps::RowMaps,
     changes: Changes,
     /// The latest touch of a directory that was applied in this process.
     touched: LruCache<Gfid, Stamp>,
@@ -295,6 +297,7 @@ impl PosixStore {
             dirs: DescriptorCache::new(DIR_CACHE, &DESCRIPTORS),
             files: DescriptorCache::new(FILE_CACHE, &DESCRIPTORS),
             metas: LruCache::sparse(META_CACHE),
+            row_maps: row_maps::RowMaps::default(),
             changes: Changes::new(META_CACHE, fs::file_clock(&dot)),
             touched: LruCache::sparse(DIR_CACHE),
             seen: Seen::default(),

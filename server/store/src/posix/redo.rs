@@ -5,7 +5,7 @@
 //! position than the effect has been changed since, and nothing is done to it. Transactions are not redone
 //! from the log: their records below `.brickfs` say what is left to do.
 
-use super::{PosixStore, errno, tracked};
+use super::{PosixStore, errno, row_maps, tracked};
 use crate::BrickStore as _;
 use crate::WritableFile as _;
 use crate::WritableStore as _;
@@ -59,6 +59,11 @@ fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
             Step::Write { .. } => stands &= redo_write(store, step, &at)?,
             // Later writes may have reached the disk before their records: whoever has no answer asks again.
             Step::Fallocate { .. } if is_cut && store.mount.lost_power() => stands = false,
+            Step::SetAttr { gfid, size: Some(_), .. }
+                if is_cut && store.mount.lost_power() && row_maps::has_void_rows(store, &Gfid(*gfid))? =>
+            {
+                stands = false;
+            }
             Step::Make { place, object } if !is_made(store, &Gfid(object.gfid), &at)? => {
                 stands &= store.has_dir(&place.parent())?;
                 if stands {

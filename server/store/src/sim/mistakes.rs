@@ -35,6 +35,22 @@ pub enum Mistake {
     HealOverwritesGoodCopy,
     /// A listing leaves out the names whose inodes cannot be read.
     ListingOmitsUnreadable,
+    /// A brick confirms a fragment that it has not synced.
+    SealsWithoutSync,
+    /// Coded rows are punched before their map is durable.
+    PunchesBeforeSync,
+    /// A thawed row is unmapped before its data is durable.
+    UnmapsBeforeSync,
+    /// Fragments are deleted before the removal of their last reference is durable.
+    CollectsBeforeBarrier,
+    /// A read that waits for the disk does not notice that its rows are punched meanwhile.
+    IgnoresOvertakingPunch,
+    /// A segment is mapped although it has changed since it was read.
+    MapsChangedSegment,
+    /// Coding and thawing leave a file with a new modification time.
+    CodingChangesTimes,
+    /// Nobody looks for the fragments that a former primary has left.
+    SkipsSweep,
 }
 
 thread_local! {

@@ -5,7 +5,7 @@ use crate::namespace::make;
 use crate::options::Options;
 use crate::request::Progress;
 use crate::sessions::orphans;
-use crate::{Ask, State, done};
+use crate::{Ask, State, Volume, coding, done};
 use brickfs_common::attr::{Attr, Kind, without_suidgid};
 use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, CONTENT_MAX_BYTES, FopReply, ObjectRef, WriteFlags};
@@ -18,6 +18,7 @@ use brickfs_set::effects::Write;
 use brickfs_set::replication::repair::read_or_mark;
 use brickfs_set::{Asker, Stop};
 use brickfs_store::checksums::DAMAGED;
+use brickfs_store::coded::CODED;
 use brickfs_store::files::DataFile;
 use bytes::Bytes;
 
@@ -67,7 +68,8 @@ fn may_send_whole(options: &Options, ask: &Ask, attr: &Attr) -> bool {
 pub fn with_content(state: &mut State, ask: &Ask, reply: FopReply) -> FopReply {
     let is_fit = |attr: &&Attr| may_send_whole(&state.options, ask, attr);
     let content = reply.attr.as_ref().filter(is_fit).and_then(|attr| {
-        let file = state.set(attr.home).ok()?.store().open_file(&attr.gfid).ok()?;
+        let store = state.set(attr.home).ok()?.store();
+        let file = store.guard_plain(&attr.gfid, 0..attr.size).and_then(|_| store.open_file(&attr.gfid)).ok()?;
         // A lookup may have waited since it saw the size; one byte more shows a file that has grown.
         let data = file.read_cached(0, attr.size as usize + 1).ok()??;
         (data.len() as u64 == attr.size).then_some(data)
@@ -89,14 +91,16 @@ pub fn release(state: &mut State, asker: Asker, object: ObjectRef) -> FopReply {
     done(asker.request)
 }
 
-pub fn read(state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u64, u32)) -> Progress {
+pub fn read(volume: &Volume, state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u64, u32)) -> Progress {
+    let range = offset..offset.saturating_add(size.into());
     let opened = state.set(object.home).and_then(|engine| {
         let ctime = engine.store().meta(&object.gfid)?.ctime;
         // This is no error of the disk.
         engine.store().refuse_stand_in(&object.gfid)?;
-        Ok((engine.store().open_file(&object.gfid).inspect_err(|error| engine.read_error().note(*error))?, ctime))
+        let file = engine.store().open_file(&object.gfid).inspect_err(|error| engine.read_error().note(*error))?;
+        Ok((file, ctime, engine.store().guard_plain(&object.gfid, range.clone())))
     });
-    let (file, ctime) = match opened {
+    let (file, ctime, guard) = match opened {
         Ok(opened) => opened,
         Err(error) => return Err(error).into(),
     };
@@ -109,6 +113,14 @@ pub fn read(state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u6
         }
         FopReply { result: Ok(Answer::Data(data)), ..done(request) }
     };
+    let guard = match guard {
+        Ok(guard) => guard,
+        Err(CODED) => {
+            let data = coding::read(volume.clone(), object, range);
+            return Progress::Waiting(Box::pin(async move { Ok(read(&*file, data.await?)) }));
+        }
+        Err(error) => return Err(Stop::from(error)).into(),
+    };
     match file.read_cached(offset, size) {
         Ok(Some(data)) => Ok(read(&*file, data)).into(),
         Err(error) if !error.is_of_disk() => Err(Stop::from(error)).into(),
@@ -116,7 +128,7 @@ pub fn read(state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u6
             let Ok(engine) = state.set(object.home) else { return Err(Stop::UNAVAILABLE).into() };
             let (first_error, checksums) = (engine.read_error().clone(), engine.disk().checksums().clone());
             let is_single = !engine.can_fail_over();
-            let is_snapshot = state.options.is_snapshot;
+            let (is_snapshot, volume) = (state.options.is_snapshot, volume.clone());
             Progress::Later(Box::new(move || {
                 let data = match read_or_mark(&checksums, &*file, object.gfid, (offset, size)) {
                     Err(error) if is_snapshot && (error == DAMAGED || error.is_of_disk()) => Err(DAMAGED),
@@ -124,6 +136,9 @@ pub fn read(state: &mut State, ask: &Ask, object: ObjectRef, (offset, size): (u6
                     Err(DAMAGED) if is_single && checksums.unreadable_pieces() > 0 => Err(Errno::EIO),
                     data => data,
                 };
+                if data.is_ok() && guard.check().is_err() {
+                    return Box::pin(async move { Ok(read(&*file, coding::read(volume, object, range).await?)) });
+                }
                 let reply = data.inspect_err(|error| first_error.note(*error)).map(|data| read(&*file, data));
                 Box::pin(async { Ok(reply?) })
             }))

@@ -112,6 +112,8 @@ pub fn copy_range(state: &mut State, ask: &Ask, target: Span, source: Span, leng
 
 fn file_to_copy(state: &mut State, object: ObjectRef) -> Result<OpenFile, Stop> {
     match state.attr_at_home(object)?.kind {
+        // The kernel then copies with reads and writes, which can wait for fragments.
+        Kind::File if state.set(object.home)?.store().row_map(&object.gfid)?.is_some() => Err(Errno::EOPNOTSUPP.into()),
         Kind::File => state.set(object.home)?.store().open_file(&object.gfid).map_err(Stop::from),
         Kind::Directory => Err(Errno::EISDIR.into()),
         _ => Err(Errno::EINVAL.into()),

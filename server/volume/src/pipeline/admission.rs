@@ -2,6 +2,7 @@
 //! (`set::admission`). Then the session and the request's number are checked (PROTOCOL 10, 13; R2).
 
 use crate::State;
+use crate::coding;
 use crate::quotas::surveys;
 use crate::rebalance::locate;
 use crate::replication::read_check;
@@ -162,5 +163,6 @@ pub fn park_delayed(request: &Request, turn: &mut Option<Ticket>, since: Instant
     let ticket = state.brick(request.set())?.park_delayed(&call, turn, since)?;
     flush::name_overwritten(&request.volume, &mut state, request.set());
     surveys::start(&request.volume, &mut state, request.set());
+    coding::start_thaws(&request.volume, &mut state, request.set());
     Some(ticket)
 }

@@ -28,9 +28,10 @@ pub fn serve(request: Request, wanted: Wanted, (offset, size): (u64, usize)) -> 
     };
     let opened = engine.and_then(|engine| {
         let file = engine.store().open_file(&gfid).ok()?;
-        Some((file, engine.disk().checksums().clone()))
+        let guard = engine.store().guard_plain(&gfid, offset..offset.saturating_add(size as u64)).ok()?;
+        Some((file, guard, engine.disk().checksums().clone()))
     });
-    let Some((file, checksums)) = opened else { return Outcome::Reply(reply(number, None)) };
+    let Some((file, guard, checksums)) = opened else { return Outcome::Reply(reply(number, None)) };
     if let Ok(Some(data)) = file.read_cached(offset, size) {
         return Outcome::Reply(reply(number, Some(data)));
     }
@@ -38,7 +39,8 @@ pub fn serve(request: Request, wanted: Wanted, (offset, size): (u64, usize)) -> 
     Outcome::Waiting(Box::pin(async move {
         // This marks damage, which the brick then reports to the primary for repair.
         let read = volume.blocking(move || read_or_mark(&checksums, &*file, gfid, (offset, size))).await;
-        reply(number, read.ok().and_then(|read| confirm(&mut volume.lock(), wanted, read)))
+        let data = read.ok().and_then(|read| confirm(&mut volume.lock(), wanted, read));
+        reply(number, data.filter(|_| guard.check().is_ok()))
     }))
 }
 

@@ -90,7 +90,7 @@ fn run_at_once(volume: &Volume, ask: &Ask, fop: &Fop) -> Option<Progress> {
         }
         Fop::Release { object } => Ok(file_io::release(&mut state, asker, *object)),
         Fop::Read { object, offset, size, .. } => {
-            return Some(file_io::read(&mut state, ask, *object, (*offset, *size)));
+            return Some(file_io::read(volume, &mut state, ask, *object, (*offset, *size)));
         }
         Fop::Write { object, offset, data, flags } => {
             let written = writeback::check_unchanged(&mut state, ask, *object)

@@ -30,6 +30,7 @@ pub fn answer(map: &VolumeMap, call: &PeerCall) -> Result<PeerReply, Stop> {
         PeerCall::Inherit { .. } | PeerCall::Follow { .. } => Ok(PeerReply::Done),
         // Its slots and its root are about to get other owners.
         PeerCall::PrepareFor { .. } | PeerCall::TouchFor { .. } | PeerCall::Image(_) => Err(Stop::UNAVAILABLE),
+        PeerCall::Fragment(_) => Err(Stop::UNAVAILABLE),
         PeerCall::Look { .. } | PeerCall::Prepare { .. } | PeerCall::Reclaim { .. } => Err(Stop::UNAVAILABLE),
         PeerCall::MakeCopies { .. } | PeerCall::LockRenames { .. } | PeerCall::Snapshot(_) => Err(Stop::UNAVAILABLE),
         PeerCall::MakeLostAndFound { .. } | PeerCall::Elastic(_) | PeerCall::Stripe(_) | PeerCall::Quota(_) => {

@@ -1,6 +1,7 @@
 //! A request that has met damaged data waits for its repair (`set::replication::repair`), and then runs again.
 //! A read of a snapshot gets the data from the other images instead.
 
+use crate::coding::UNRESTORABLE;
 use crate::done;
 use crate::images;
 use crate::request::{Ran, Request};
@@ -53,5 +54,6 @@ pub async fn read_other_images(request: &Request, ran: Ran) -> Ran {
 
 /// Programs get EIO for damaged data.
 pub fn for_client(reply: FopReply) -> FopReply {
-    FopReply { result: reply.result.map_err(|error| if error == DAMAGED { Errno::EIO } else { error }), ..reply }
+    let shown = |error| if matches!(error, DAMAGED | UNRESTORABLE) { Errno::EIO } else { error };
+    FopReply { result: reply.result.map_err(shown), ..reply }
 }

@@ -6,6 +6,7 @@ pub mod part_permits;
 mod space;
 pub mod stripes;
 
+use crate::coding::CodedRows;
 use crate::commit::Change;
 use crate::directories::subdir_count::WatchSubdirs;
 use crate::leases::recalls::RecallLeases;
@@ -33,6 +34,7 @@ pub(super) fn all() -> Vec<Arc<dyn Rule>> {
         Arc::new(QuotaBoundaries),
         Arc::new(space::FreeSpace),
         Arc::new(QuotaLimits),
+        Arc::new(CodedRows),
         Arc::new(Overwrites),
         Arc::new(HoldsWrites),
         Arc::new(change_counters::ChangeCounters),

@@ -69,7 +69,7 @@ impl Rule for FreeSpace {
 fn growth_of(set: &SetEngine, change: &Change, step: &Step) -> Option<Growth> {
     let is_arriving = matches!(step, Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } if set.transit.receiving.contains_key(&Gfid(*gfid)));
     let (bytes, inodes) = match step {
-        _ if change.author().is_none() && !is_arriving => return None,
+        _ if change.author().is_none() && !is_arriving && !change.needs_space => return None,
         Step::Make { object, .. } if matches!(object.kind, Kind::File | Kind::Directory | Kind::Symlink) => {
             (OBJECT_BYTES, 1)
         }

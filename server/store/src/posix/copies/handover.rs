@@ -6,6 +6,7 @@ use super::object::{self, ObjectState, read_xattrs};
 use crate::BrickStore as _;
 use crate::WritableStore as _;
 use crate::checksums::DAMAGED;
+use crate::coded::CodedStore as _;
 use crate::fs;
 use crate::posix::apply::{UTIME_OMIT, unless};
 use crate::posix::parts;
@@ -184,6 +185,8 @@ pub(in crate::posix) fn read_image(store: &mut PosixStore, gfid: &Gfid) -> Resul
 
 pub(in crate::posix) fn piece_reader(store: &mut PosixStore, gfid: &Gfid) -> Result<PieceReader, Errno> {
     let (file, disk, checksums, gfid) = (store.file(gfid)?, store.disk, store.checksums.clone(), *gfid);
+    // A move must not take coded rows for holes.
+    let guard = store.guard_plain(&gfid, 0..u64::MAX)?;
     Ok(Box::new(move |start, end| {
         let (end, extents) = loop {
             let repairs = checksums.repaired_pieces();
@@ -196,6 +199,7 @@ pub(in crate::posix) fn piece_reader(store: &mut PosixStore, gfid: &Gfid) -> Res
                 break (end, extents);
             }
         };
+        guard.check()?;
         let extents = extents.into_iter().map(|extent| (extent.offset, extent.bytes.into())).collect();
         Ok(Piece { start, end, extents })
     }))

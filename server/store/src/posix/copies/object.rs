@@ -296,6 +296,7 @@ pub(super) fn settle_attributes(store: &mut PosixStore, meta: &Meta, state: &Obj
     let gfid = &meta.gfid;
     let at = reach(store, gfid)?.ok_or(Errno::EIO)?;
     let path = &at.path[..];
+    store.row_maps.forget(gfid);
     let before = lstat(path)?;
     if (before.st_uid, before.st_gid) != (state.uid, state.gid) {
         let (uid, gid) = (rustix::fs::Uid::from_raw(state.uid), rustix::fs::Gid::from_raw(state.gid));

@@ -1,0 +1,143 @@
+//! What a primary remembers for erasure coding, and the rule that keeps changes away from coded rows. `volume::coding` does
+//! the work. Nothing here is stored: a new primary finds its work by walking the brick.
+
+mod agenda;
+mod thaws;
+
+pub use agenda::{Agenda, SegmentRef};
+pub use thaws::{Thaws, Wanted};
+
+use crate::SetEngine;
+use crate::admission::rules::{Obstacle, Rule, Verdict};
+use crate::commit::Change;
+use brickfs_coding::map::{RowMap, SEGMENTS_MAX};
+use brickfs_common::coding::Coding;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_records::effect::Step;
+use brickfs_records::meta::HAS_ROW_MAP;
+use brickfs_replication::key::{Key, TO_END, overlap};
+use brickfs_store::files::Allocation;
+use std::ops::Range;
+use tokio::time::Instant;
+
+/// A set's state of coding.
+#[derive(Default)]
+pub struct State {
+    /// The volume's settings, if it has any. The rule for coded rows does not depend on them.
+    pub settings: Option<Coding>,
+    /// The work that waits.
+    pub agenda: Agenda,
+    /// The rows that requests wait for.
+    pub thaws: Thaws,
+    /// The segment that is being coded, as long as nothing has changed it.
+    unchanged: Option<Key>,
+}
+
+impl State {
+    /// Begins to watch a range of a file for changes, instead of the previous one.
+    pub fn watch(&mut self, gfid: Gfid, Range { start, end }: Range<u64>) {
+        self.unchanged = Some(Key::Data { gfid, start, end });
+    }
+
+    /// Whether this range is watched, and has not changed.
+    pub fn is_unchanged(&self, gfid: Gfid, Range { start, end }: Range<u64>) -> bool {
+        self.unchanged == Some(Key::Data { gfid, start, end })
+    }
+}
+
+impl SetEngine {
+    /// The state of coding.
+    pub fn coding(&mut self) -> &mut State {
+        &mut self.coding
+    }
+}
+
+/// Holds a change of coded rows until they are plain again, and tells the coder about all changes of data.
+pub struct CodedRows;
+
+/// Whether it is the coder's own change, which checks the map itself.
+fn moves_rows(change: &Change) -> bool {
+    matches!(change.steps(), [.., Step::Rows { .. }])
+}
+
+impl Rule for CodedRows {
+    fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
+        for step in change.steps().iter().filter(|_| !moves_rows(change)) {
+            let (Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } | Step::SetAttr { gfid, size: Some(_), .. }) =
+                *step
+            else {
+                continue;
+            };
+            let gfid = Gfid(gfid);
+            let map = match set.store.row_map(&gfid) {
+                Ok(Some(map)) => map,
+                // An earlier step of the change may create the file.
+                Ok(None) | Err(Errno::ESTALE) => continue,
+                Err(error) => return Err(error.into()),
+            };
+            let Some(wanted) = in_the_way(&map, set.store.open_file(&gfid)?.size()?, step)? else { continue };
+            return Err(set
+                .coding
+                .thaws
+                .want(gfid, wanted, Instant::now())
+                .map_or_else(Obstacle::from, |()| Obstacle::Wait));
+        }
+        Ok(())
+    }
+
+    fn note_change(&self, set: &mut SetEngine, change: &Change) {
+        let Some(Coding { geometry, .. }) = set.coding.settings else { return };
+        set.coding.unchanged.take_if(|watched| overlap(std::slice::from_ref(watched), change.keys()));
+        match *change.steps() {
+            // The new page may have dropped the last reference to a fragment.
+            [Step::Rows { gfid, .. }] => return set.coding.agenda.note_garbage(Gfid(gfid)),
+            [Step::Fallocate { .. }, Step::Rows { .. }] => return,
+            _ => {}
+        }
+        for key in change.keys() {
+            let Key::Data { gfid, start, end } = *key else { continue };
+            if end == TO_END {
+                // It is a truncation or a deletion. If the record cannot be read, the next sweep finds the fragments.
+                if set.store.meta(&gfid).is_ok_and(|meta| meta.flags & HAS_ROW_MAP != 0) {
+                    set.coding.agenda.note_garbage(gfid);
+                }
+                continue;
+            }
+            let number = |offset: u64| (offset / geometry.segment_bytes()).min(SEGMENTS_MAX.into()) as u32;
+            for segment in number(start)..SEGMENTS_MAX.min(number(end - 1) + 1) {
+                set.coding.agenda.note_change((gfid, segment), Instant::now());
+            }
+        }
+    }
+}
+
+/// The rows that have to leave the map before a step, in a file of this size.
+///
+/// A truncation leaves the rows beyond the new end in the map, where they are *void*. Unmapping them first would show zeros
+/// in place of data. They have to go before the file grows again.
+fn in_the_way(map: &RowMap, size: u64, step: &Step) -> Result<Option<Wanted>, Errno> {
+    let (changed, new_size) = match *step {
+        Step::Write { offset, length, .. } => {
+            let end = offset.saturating_add(length.into());
+            (offset..end, end)
+        }
+        Step::Fallocate { mode, offset, length, .. } => {
+            let end = offset.saturating_add(length);
+            match Allocation::of(mode)? {
+                Allocation::Reserve { keeps_size } => (0..0, if keeps_size { size } else { end }),
+                Allocation::Zero { keeps_size } => (offset..end, if keeps_size { size } else { end }),
+                Allocation::Punch => (offset..end, size),
+            }
+        }
+        Step::SetAttr { size: Some(new_size), .. } if new_size < size => {
+            let cut = new_size..new_size.next_multiple_of(map.geometry().row_bytes());
+            return Ok(map.overlaps(cut.clone()).then_some(Wanted { range: cut, may_use_reserve: true }));
+        }
+        Step::SetAttr { size: Some(new_size), .. } => (0..0, new_size),
+        _ => return Ok(None),
+    };
+    let void = if new_size > size { size..u64::MAX } else { 0..0 };
+    let range = [void, changed].into_iter().find(|range| map.overlaps(range.clone()));
+    Ok(range.map(|range| Wanted { range, may_use_reserve: false }))
+}

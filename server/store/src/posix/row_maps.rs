@@ -1,0 +1,211 @@
+//! The row maps of a brick's files: stores their pages, keeps them in memory, and makes coded rows count as data.
+
+use super::{PosixStore, apply::unless, errno, tracked};
+use crate::coded::{CODED, CodedStore, MapChanges, PlainGuard};
+use crate::files::DataFile as _;
+use crate::fs;
+use crate::{BrickStore as _, WritableFile as _};
+use brickfs_coding::map::{self, DamagedPage, RowMap};
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_records::effect::{Stamp, Step};
+use brickfs_records::meta::{HAS_ROW_MAP, Meta};
+use lru::LruCache;
+use rustix::fs::SeekFrom;
+use rustix::io::Errno as Sys;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Most segments in the cache, which take about 100 bytes each.
+const CACHED_SEGMENTS_MAX: usize = 200_000;
+/// What a file counts beside its segments.
+const FILE_COST: usize = 8;
+/// `written_ranges` ignores the rest of a range that has more holes than this, because it runs under the volume's lock.
+const RANGES_MAX: usize = 512;
+
+/// The maps that were used last. A file whose last page has gone has `None`.
+pub(super) struct RowMaps {
+    cached: LruCache<Gfid, Option<Arc<RowMap>>>,
+    cost: usize,
+    changes: MapChanges,
+}
+
+impl Default for RowMaps {
+    fn default() -> RowMaps {
+        RowMaps { cached: LruCache::unbounded(), cost: 0, changes: MapChanges::default() }
+    }
+}
+
+fn cost_of(map: &Option<Arc<RowMap>>) -> usize {
+    FILE_COST + map.as_ref().map_or(0, |map| map.segment_count())
+}
+
+impl RowMaps {
+    fn take(&mut self, gfid: &Gfid) -> Option<Option<Arc<RowMap>>> {
+        self.cached.pop(gfid).inspect(|map| self.cost -= cost_of(map))
+    }
+
+    fn put(&mut self, gfid: Gfid, map: Option<Arc<RowMap>>) {
+        self.take(&gfid);
+        self.cost += cost_of(&map);
+        self.cached.put(gfid, map);
+        while self.cost > CACHED_SEGMENTS_MAX
+            && let Some((_, oldest)) = self.cached.pop_lru()
+        {
+            self.cost -= cost_of(&oldest);
+        }
+    }
+
+    /// Call it before a heal replaces the attributes of an object.
+    pub(super) fn forget(&mut self, gfid: &Gfid) {
+        self.take(gfid);
+    }
+}
+
+fn load(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<RowMap>, Errno> {
+    let path = store.object_path(gfid)?;
+    let names = fs::read_growing(|names| fs::llistxattr(&path[..], names)).map_err(errno)?;
+    let mut loaded: Option<RowMap> = None;
+    for name in names.split(|byte| *byte == 0) {
+        let Some(page) = map::page_in(name) else { continue };
+        let value = fs::read_growing(|value| fs::lgetxattr(&path[..], name, value)).map_err(errno)?;
+        let added: Result<(), DamagedPage> = match &mut loaded {
+            Some(map) => map.set_page(page, Some(&value)),
+            None => RowMap::of_page(page, &value).map(|map| loaded = Some(map)),
+        };
+        if let Err(damage) = added {
+            store.report_damage(format!("object {gfid}: {damage}"));
+            return Err(Errno::EIO);
+        }
+    }
+    Ok(loaded)
+}
+
+fn map_of(store: &mut PosixStore, meta: &Meta) -> Result<Option<Arc<RowMap>>, Errno> {
+    if meta.flags & HAS_ROW_MAP == 0 {
+        return Ok(None);
+    }
+    if let Some(cached) = store.row_maps.cached.get(&meta.gfid) {
+        return Ok(cached.clone());
+    }
+    let loaded = load(store, &meta.gfid)?.map(Arc::new);
+    store.row_maps.put(meta.gfid, loaded.clone());
+    Ok(loaded)
+}
+
+/// Applies a `Step::Rows`.
+pub(super) fn apply(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<(), Errno> {
+    let Step::Rows { gfid, mtime, capability, page } = step else { return Err(Errno::EIO) };
+    let gfid = &Gfid(*gfid);
+    let path = store.object_path(gfid)?;
+    if let Some((page, value)) = page {
+        store.row_maps.changes.count(gfid);
+        // If the disk refuses the page, the next reader loads what is there.
+        let cached = store.row_maps.take(gfid).flatten();
+        if store.meta(gfid)?.flags & HAS_ROW_MAP == 0 {
+            store.rewrite_meta(gfid, |meta| meta.flags |= HAS_ROW_MAP)?;
+        }
+        match value {
+            Some(value) => fs::lsetxattr(&path[..], map::xattr_name(*page), value).map_err(errno)?,
+            None => unless(fs::lremovexattr(&path[..], map::xattr_name(*page)), Sys::NODATA)?,
+        }
+        if let Some(mut map) = cached
+            && Arc::make_mut(&mut map).set_page(*page, value.as_deref()).is_ok()
+        {
+            store.row_maps.put(*gfid, Some(map).filter(|map| map.segment_count() > 0));
+        }
+    }
+    if let Some(capability) = capability {
+        fs::lsetxattr(&path[..], "security.capability", capability).map_err(errno)?;
+    }
+    tracked::open(store, gfid)?.set_mtime(*mtime)?;
+    store.rewrite_meta(gfid, |meta| meta.position = at.position)
+}
+
+/// Whether a truncation has left mapped rows beyond the end of a file. If the file grew, their old contents would return.
+pub(super) fn has_void_rows(store: &mut PosixStore, gfid: &Gfid) -> Result<bool, Errno> {
+    let Some(map) = store.row_map(gfid)? else { return Ok(false) };
+    Ok(map.overlaps(tracked::open(store, gfid)?.size()?..u64::MAX))
+}
+
+/// Adds the coded rows to a file's blocks. Programs such as `tar` and `cp` would take the file for a sparse one.
+pub(super) fn count_blocks(store: &mut PosixStore, meta: &Meta, stat: &mut fs::Stat) {
+    let coded = match map_of(store, meta) {
+        Ok(None) => return,
+        Ok(Some(map)) => map.coded_bytes(),
+        // The file can still be listed and deleted, and whoever reads it gets the error.
+        Err(_) => stat.st_size as u64,
+    };
+    // Rows count twice between their mapping and their punching, and a truncation leaves some in the map.
+    let dense = (stat.st_size as u64).next_multiple_of(store.block_bytes.max(512)) / 512;
+    stat.st_blocks = stat.st_blocks.max(dense.min(stat.st_blocks as u64 + coded / 512) as i64);
+}
+
+/// lseek(2) in a file with coded rows. `seek_plain` answers for the file itself.
+pub(super) fn seek(
+    map: &RowMap,
+    size: u64,
+    to: SeekFrom,
+    seek_plain: impl Fn(SeekFrom) -> Result<u64, Errno>,
+) -> Result<u64, Errno> {
+    match to {
+        SeekFrom::Data(offset) => {
+            let coded = map.ranges(offset..size).next().map(|range| range.start.max(offset));
+            match (seek_plain(to), coded) {
+                (Ok(plain), Some(coded)) => Ok(plain.min(coded)),
+                (Err(Errno::ENXIO), Some(coded)) => Ok(coded),
+                (found, _) => found,
+            }
+        }
+        SeekFrom::Hole(offset) => {
+            let mut hole = seek_plain(to)?;
+            for coded in map.ranges(offset..size) {
+                if hole < coded.start {
+                    hole = seek_plain(SeekFrom::Hole(hole))?;
+                    if hole < coded.start {
+                        return Ok(hole);
+                    }
+                }
+                hole = hole.max(coded.end);
+            }
+            if hole < size { seek_plain(SeekFrom::Hole(hole)) } else { Ok(size) }
+        }
+        _ => seek_plain(to),
+    }
+}
+
+impl CodedStore for PosixStore {
+    fn row_map(&mut self, gfid: &Gfid) -> Result<Option<Arc<RowMap>>, Errno> {
+        let meta = self.meta(gfid)?;
+        map_of(self, &meta)
+    }
+
+    fn guard_plain(&mut self, gfid: &Gfid, range: Range<u64>) -> Result<PlainGuard, Errno> {
+        match self.row_map(gfid)? {
+            Some(map) if map.overlaps(range) => Err(CODED),
+            _ => Ok(self.row_maps.changes.guard(gfid)),
+        }
+    }
+
+    fn written_ranges(&mut self, gfid: &Gfid, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
+        let (file, mut written, mut at) = (tracked::open(self, gfid)?, Vec::new(), range.start);
+        while at < range.end && written.len() < RANGES_MAX {
+            let start = match file.seek(self.disk, SeekFrom::Data(at)) {
+                Ok(start) if start < range.end => start,
+                Ok(_) | Err(Errno::ENXIO) => break,
+                Err(error) => return Err(error),
+            };
+            // A reservation counts as data while its zeros are in the page cache.
+            let reserved = file.reserved(start..file.seek(self.disk, SeekFrom::Hole(start))?.min(range.end))?;
+            at = start;
+            for reservation in reserved.ranges.iter().chain([&(reserved.end..reserved.end)]) {
+                written.extend(Some(at..reservation.start).filter(|part| !part.is_empty()));
+                at = at.max(reservation.end);
+            }
+            if at <= start {
+                break;
+            }
+        }
+        Ok(written)
+    }
+}

@@ -1,0 +1,193 @@
+//! What a primary asks of one brick of its group. It travels as postcard, so the order of variants and fields is the format.
+
+use crate::{PeerCall, PeerReply, State, Volume};
+use brickfs_coding::FragmentKey;
+use brickfs_coding::codec::Cells;
+use brickfs_coding::header::Header;
+use brickfs_common::coding::Geometry;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId};
+use brickfs_common::volume_spec::reserve_percent;
+use brickfs_replication::space::Growth;
+use brickfs_set::replication::shard::Shard as _;
+use brickfs_set::{SetEngine, Stop};
+use brickfs_store::fragments::{self, Listing};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::ops::Range;
+use std::path::Path;
+
+/// Most files or fragments in one call.
+pub const KEYS_MAX: usize = 256;
+
+/// A question or an order to one brick.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Call {
+    /// The brick and its incarnation. No other disk may answer for it.
+    brick: (BrickId, u64),
+    /// What it is asked.
+    pub ask: Ask,
+}
+
+/// Every order can be repeated, and does no harm if it comes late.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Ask {
+    /// Stores cells of an unsealed fragment.
+    Write(Batch),
+    /// Verifies a fragment, and makes it durable and readable.
+    Seal(Header),
+    /// The cells of some rows.
+    Read(FragmentKey, Range<u16>),
+    /// A page of the fragments of a set's files.
+    List(SetId, Gfid),
+    /// The fragments of some files.
+    ListFiles(SetId, Vec<Gfid>),
+    /// Which of these fragments the brick's own files refer to.
+    References(Vec<FragmentKey>),
+    /// Deletes fragments.
+    Delete(Vec<FragmentKey>),
+}
+
+/// Consecutive cells of a fragment.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Batch {
+    pub key: FragmentKey,
+    pub geometry: Geometry,
+    /// The number of cells before them.
+    pub first: u16,
+    pub cells: Bytes,
+}
+
+impl fmt::Debug for Batch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} bytes from cell {} of {:?}", self.cells.len(), self.first, self.key)
+    }
+}
+
+/// The answer to an `Ask`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Reply {
+    /// To an order.
+    Done,
+    /// To `Read`.
+    Cells(Cells),
+    /// To `List` and `ListFiles`.
+    Listing(Listing),
+    /// To `References`.
+    References {
+        /// Those that a map names, or whose file cannot be read.
+        needed: Vec<FragmentKey>,
+        /// A heal has set files aside on the brick, and those may refer to any fragment.
+        has_files_aside: bool,
+    },
+}
+
+/// A brick of a group.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Holder {
+    pub set: SetId,
+    pub is_in_sync: bool,
+    node: NodeId,
+    brick: (BrickId, u64),
+}
+
+/// The bricks that keep the fragments of a set's files, by position.
+pub fn group(state: &State, geometry: Geometry, set: SetId) -> Result<Vec<Holder>, Stop> {
+    let members = geometry.group(&state.map, set).ok_or(Stop::UNAVAILABLE)?;
+    let holders = members.into_iter().map(|(set, member)| Holder {
+        set: set.id,
+        is_in_sync: set.in_sync.contains(&member.brick),
+        node: member.node,
+        brick: (member.brick, member.incarnation),
+    });
+    Ok(holders.collect())
+}
+
+fn brick(state: &mut State, set: SetId, wanted: (BrickId, u64)) -> Result<&mut SetEngine, Stop> {
+    state.brick(set).filter(|engine| engine.replaceable_brick() == Some(wanted)).ok_or(Stop::UNAVAILABLE)
+}
+
+impl Holder {
+    /// Calls the brick, on this node or another.
+    pub async fn ask(self, volume: &Volume, ask: Ask) -> Result<Reply, Stop> {
+        let call = Call { brick: self.brick, ask };
+        if brick(&mut volume.lock(), self.set, self.brick).is_ok() {
+            return serve(volume, self.set, call).await;
+        }
+        match volume.world().send_to(self.node, self.set, PeerCall::Fragment(Box::new(call))).await? {
+            PeerReply::Fragment(reply) => Ok(*reply),
+            _ => Err(Errno::EPROTO.into()),
+        }
+    }
+
+    /// Gives the brick an order.
+    pub async fn order(self, volume: &Volume, ask: Ask) -> Result<(), Stop> {
+        matches!(self.ask(volume, ask).await?, Reply::Done).then_some(()).ok_or(Errno::EPROTO.into())
+    }
+
+    /// Asks the brick for a listing.
+    pub async fn list(self, volume: &Volume, ask: Ask) -> Result<Listing, Stop> {
+        let Reply::Listing(listing) = self.ask(volume, ask).await? else { return Err(Errno::EPROTO.into()) };
+        Ok(listing)
+    }
+}
+
+/// Answers a call to this node's brick of a set, which need not be the primary or in sync.
+pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<Reply, Stop> {
+    let path = {
+        let state = &mut *volume.lock();
+        let reserve = reserve_percent(&state.map.options);
+        let engine = brick(state, set, call.brick)?;
+        match &call.ask {
+            Ask::ListFiles(_, files) if files.len() > KEYS_MAX => return Err(Errno::EINVAL.into()),
+            Ask::References(keys) | Ask::Delete(keys) if keys.len() > KEYS_MAX => return Err(Errno::EINVAL.into()),
+            // The kernel reports a failed write-back only once, so a later sync of this disk proves nothing.
+            Ask::Write(_) | Ask::Seal(_) | Ask::References(_) if engine.has_failed() => return Err(Stop::UNAVAILABLE),
+            Ask::Write(Batch { cells, .. }) => {
+                let growth = Growth { bytes: cells.len() as u64, inodes: 1 };
+                if engine.disk().space()?.free(reserve, true).is_short(growth) {
+                    return Err(Errno::ENOSPC.into());
+                }
+            }
+            Ask::References(keys) => return Ok(references(engine, keys)),
+            _ => {}
+        }
+        engine.disk().path().to_owned()
+    };
+    Ok(volume.blocking(move || on_disk(&path, call.ask)).await.map_err(|_| Stop::UNAVAILABLE)??)
+}
+
+/// Whether a brick's own copy of a file needs a fragment. In doubt it does.
+pub fn is_needed(engine: &mut SetEngine, key: &FragmentKey) -> bool {
+    key.set != engine.id()
+        || match engine.store().row_map(&key.gfid) {
+            Ok(map) => map.and_then(|map| map.segment(key.segment)).is_some_and(|segment| segment.id == key.id),
+            Err(error) => error != Errno::ESTALE,
+        }
+        // A stand-in has none of the attributes of the file that could not be read.
+        || engine.store().meta(&key.gfid).is_ok_and(|meta| meta.is_stand_in())
+}
+
+fn references(engine: &mut SetEngine, keys: &[FragmentKey]) -> Reply {
+    let needed = keys.iter().filter(|key| is_needed(engine, key)).copied().collect();
+    Reply::References { needed, has_files_aside: !engine.disk().aside().is_empty() }
+}
+
+fn on_disk(brick: &Path, ask: Ask) -> Result<Reply, Errno> {
+    match ask {
+        Ask::Write(Batch { key, geometry, first, cells }) => {
+            fragments::write(brick, &key, geometry, first.into(), &cells)?
+        }
+        Ask::Seal(header) => fragments::seal(brick, &header)?,
+        Ask::Delete(keys) => keys.iter().try_for_each(|key| fragments::delete(brick, key))?,
+        Ask::Read(key, rows) => return fragments::read(brick, &key, rows).map(Reply::Cells),
+        Ask::List(set, from) => return fragments::list(brick, set, from).map(Reply::Listing),
+        Ask::ListFiles(set, files) => {
+            let keys = files.into_iter().map(|gfid| fragments::list_file(brick, set, gfid));
+            return Ok(Reply::Listing(Listing { keys: keys.collect::<Result<Vec<_>, _>>()?.concat(), next: None }));
+        }
+        Ask::References(_) => return Err(Errno::EPROTO),
+    }
+    Ok(Reply::Done)
+}

@@ -1,0 +1,195 @@
+//! Codes one segment: it stores the fragments on all bricks of the group, maps the rows, syncs the map, and only then punches
+//! the rows out of the file. A crash between any two steps leaves nothing worse than surplus data.
+
+use super::calls::{Ask, Batch, Holder};
+use super::reading;
+use super::term::{Edit, Term, entry};
+use brickfs_coding::codec::encode;
+use brickfs_coding::header::Header;
+use brickfs_coding::map::{Segment, bytes_of, covered, touched};
+use brickfs_coding::{FragmentId, FragmentKey, RowSet};
+use brickfs_common::coding::Geometry;
+use brickfs_common::errno::Errno;
+use brickfs_common::ids::Gfid;
+use brickfs_set::coding::SegmentRef;
+use brickfs_set::replication::repair::make_readable;
+use brickfs_set::replication::shard::Shard as _;
+use brickfs_set::{SetEngine, Stop};
+use brickfs_store::checksums::DAMAGED;
+use brickfs_store::limit::Limit;
+#[cfg(feature = "simulated")]
+use brickfs_store::sim::mistakes::Mistake;
+use bytes::Bytes;
+use futures::future::join_all;
+use std::ops::Range;
+
+/// Less data than this stays replicated, because each fragment costs an inode and a header.
+pub const CODED_BYTES_MIN: Limit<u64> = Limit { real: 1 << 20, small: 1 };
+/// A segment is coded again if at least one in so many of its rows is plain.
+const RECODE_SHARE: usize = 8;
+/// The file data that is read, encoded or punched in one step.
+const STEP_BYTES: Limit<u64> = Limit { real: 4 << 20, small: 16 << 10 };
+
+/// The state of a segment's rows.
+pub struct Survey {
+    /// The mapped rows that lie wholly in the file.
+    coded: RowSet,
+    /// The other rows that are fully written.
+    plain: RowSet,
+    /// The mapped rows of which the file still has data.
+    surplus: RowSet,
+}
+
+/// What a segment needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Need {
+    Nothing,
+    /// Its first fragments.
+    Coding,
+    /// New fragments, which include the rows that are plain now.
+    Recoding,
+}
+
+fn whole(geometry: Geometry, number: u32) -> Range<u64> {
+    bytes_of(geometry, number, 0..geometry.segment_rows())
+}
+
+fn rows_per_step(geometry: Geometry) -> u16 {
+    (STEP_BYTES.get() / geometry.row_bytes()).clamp(1, geometry.segment_rows().into()) as u16
+}
+
+impl Survey {
+    /// Looks at a segment.
+    pub fn of(engine: &mut SetEngine, geometry: Geometry, (gfid, number): SegmentRef) -> Result<Survey, Errno> {
+        let mapped = entry(engine, gfid, number)?.map_or_else(RowSet::default, |segment| segment.rows);
+        let in_file = covered(geometry, number, &(0..engine.store().open_file(&gfid)?.size()?));
+        let written = engine.store().written_ranges(&gfid, whole(geometry, number))?;
+        let rows = |of: fn(Geometry, u32, &Range<u64>) -> RowSet| {
+            written.iter().fold(RowSet::default(), |rows, range| rows.union(of(geometry, number, range)))
+        };
+        Ok(Survey {
+            coded: mapped.intersection(in_file),
+            plain: rows(covered).intersection(in_file).without(mapped),
+            surplus: rows(touched).intersection(mapped).intersection(in_file),
+        })
+    }
+
+    /// Whether new fragments are worth their cost.
+    pub fn need(&self, geometry: Geometry) -> Need {
+        let (plain, all) = (self.plain.len(), self.plain.union(self.coded).len());
+        match () {
+            () if plain == 0 || (all as u64) * geometry.row_bytes() < CODED_BYTES_MIN.get() => Need::Nothing,
+            () if self.coded.is_empty() => Need::Coding,
+            () if plain * RECODE_SHARE >= all => Need::Recoding,
+            () => Need::Nothing,
+        }
+    }
+}
+
+/// Stores new fragments for a segment, and maps its rows to them. `punch` has to follow.
+pub async fn code(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -> Result<(), Stop> {
+    let group = term.group(geometry)?;
+    // All bricks have to store their fragments, so that a brick never lacks any when it returns.
+    if !group.iter().all(|holder| holder.is_in_sync) {
+        return Err(Stop::UNAVAILABLE);
+    }
+    let rows = term.with(|engine| {
+        let survey = Survey::of(engine, geometry, (gfid, number))?;
+        // Void rows have to be unmapped by a thaw, which syncs the truncation first.
+        if entry(engine, gfid, number)?.is_some_and(|segment| segment.rows != survey.coded) {
+            return Err(Stop::UNAVAILABLE);
+        }
+        engine.coding().watch(gfid, whole(geometry, number));
+        Some(survey.plain.union(survey.coded)).filter(|rows| !rows.is_empty()).ok_or(Stop::UNAVAILABLE)
+    })?;
+    let key = FragmentKey { set: term.set, gfid, segment: number, id: FragmentId(term.volume.world().random_id()) };
+    let attempt = Attempt { term, geometry, group, key };
+    let result = attempt.run(rows).await;
+    if result.is_err() {
+        term.volume.lock().brick(term.set).into_iter().for_each(|engine| engine.coding().agenda.note_garbage(gfid));
+    }
+    result
+}
+
+struct Attempt<'a> {
+    term: &'a Term,
+    geometry: Geometry,
+    group: Vec<Holder>,
+    key: FragmentKey,
+}
+
+impl Attempt<'_> {
+    async fn run(&self, rows: RowSet) -> Result<(), Stop> {
+        let Attempt { term, geometry, key, .. } = *self;
+        let mut hashes = Vec::new();
+        for run in rows.runs(rows_per_step(geometry)) {
+            let (first, data) = (rows.rank(run.start) as u16, self.read(bytes_of(geometry, key.segment, run)).await?);
+            let encoded = term.volume.blocking(move || encode(geometry, &data)).await.map_err(|_| Stop::UNAVAILABLE)?;
+            let cells = |index: u8| encoded.cells[usize::from(index)].clone();
+            self.order_all(|index| Ask::Write(Batch { key, geometry, first, cells: cells(index) })).await?;
+            hashes.extend(encoded.hashes);
+        }
+        self.order_all(|index| Ask::Seal(Header { key, geometry, index, rows, hashes: hashes.clone() })).await?;
+        let map = Segment { id: key.id, rows };
+        term.commit(key.gfid, |engine| self.check_unchanged(engine).map(|()| Edit::Map(geometry, key.segment, map)))
+            .await
+    }
+
+    fn check_unchanged(&self, engine: &mut SetEngine) -> Result<(), Stop> {
+        #[cfg(feature = "simulated")]
+        if Mistake::MapsChangedSegment.is_planted() {
+            return Ok(());
+        }
+        let is_unchanged = engine.coding().is_unchanged(self.key.gfid, whole(self.geometry, self.key.segment));
+        is_unchanged.then_some(()).ok_or(Stop::UNAVAILABLE)
+    }
+
+    /// Reads verified data, and has it repaired if it is damaged on this replica.
+    async fn read(&self, range: Range<u64>) -> Result<Bytes, Stop> {
+        let (volume, gfid) = (&self.term.volume, self.key.gfid);
+        let read = || reading::read(volume.clone(), self.term.object(gfid), range.clone());
+        let data = match read().await {
+            Err(Stop::Failed(DAMAGED)) => {
+                make_readable(volume, self.term.set, gfid, range.clone()).await?;
+                read().await?
+            }
+            data => data?,
+        };
+        self.term.with(|engine| self.check_unchanged(engine))?;
+        Some(data).filter(|data| data.len() as u64 == range.end - range.start).ok_or(Stop::UNAVAILABLE)
+    }
+
+    /// Waits for all answers also after an error, so that the collector finds whatever has been stored.
+    async fn order_all(&self, order: impl Fn(u8) -> Ask) -> Result<(), Stop> {
+        let holder = |index| self.group[self.key.id.position_of(self.geometry, index)];
+        let orders = (0..self.geometry.width()).map(|index| holder(index).order(&self.term.volume, order(index)));
+        join_all(orders).await.into_iter().collect()
+    }
+}
+
+/// Frees the plain copies of a segment's mapped rows, if there are any.
+pub async fn punch(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -> Result<(), Stop> {
+    let (segment, surplus) =
+        term.with(|engine| Ok((entry(engine, gfid, number)?, Survey::of(engine, geometry, (gfid, number))?.surplus)))?;
+    let Some(Segment { id, .. }) = segment.filter(|_| !surplus.is_empty()) else { return Ok(()) };
+    let sync = term.sync(gfid);
+    #[cfg(feature = "simulated")]
+    let sync = async { if Mistake::PunchesBeforeSync.is_planted() { Ok(()) } else { sync.await } };
+    sync.await?;
+    for run in surplus.runs(rows_per_step(geometry)) {
+        let punched = Segment { id, rows: run.clone().collect() };
+        let edit = |engine: &mut SetEngine| {
+            check_punch(engine, gfid, number, punched).map(|()| Edit::Punch(bytes_of(geometry, number, run.clone())))
+        };
+        term.commit(gfid, edit).await?;
+        tokio::task::yield_now().await;
+    }
+    Ok(())
+}
+
+/// A row that leaves the map never returns to the same fragments, so one that is still mapped has been since the sync.
+fn check_punch(engine: &mut SetEngine, gfid: Gfid, number: u32, punched: Segment) -> Result<(), Stop> {
+    let is_mapped = |it: Segment| it.id == punched.id && punched.rows.without(it.rows).is_empty();
+    let may_punch = entry(engine, gfid, number)?.is_some_and(is_mapped) && !engine.coding().thaws.is_running(&gfid);
+    may_punch.then_some(()).ok_or(Stop::UNAVAILABLE)
+}

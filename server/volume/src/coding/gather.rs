@@ -1,0 +1,74 @@
+//! Restores coded data from its fragments. It asks only for the cells that hold the data, and turns to further bricks when
+//! an answer is bad or late.
+
+use super::calls::{self, Ask, Reply};
+use crate::Volume;
+use brickfs_coding::FragmentKey;
+use brickfs_coding::codec::Assembly;
+use brickfs_coding::map::bytes_of;
+use brickfs_common::coding::Geometry;
+use brickfs_common::errno::Errno;
+use brickfs_set::Stop;
+use brickfs_set::replication::shard::Shard as _;
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The error for a row with too few good cells. No repair can help, and this brick's disk is not at fault. Programs get EIO.
+pub const UNRESTORABLE: Errno = Errno(libc::ENOTRECOVERABLE);
+/// After so long without an answer, the remaining bricks are asked too. A busy hard disk is faster than that.
+const PATIENCE: Duration = Duration::from_millis(300);
+
+/// Reads a range of a file that lies in the coded rows of one segment.
+///
+/// Fails with `UNRESTORABLE` if all bricks have answered and too few cells are good. That also happens if the rows have left the
+/// map meanwhile, and their fragments have been collected.
+pub async fn gather(volume: &Volume, geometry: Geometry, key: FragmentKey, range: Range<u64>) -> Result<Bytes, Stop> {
+    let group = calls::group(&volume.lock(), geometry, key.set)?;
+    let (start, row_bytes) = (bytes_of(geometry, key.segment, 0..0).start, geometry.row_bytes());
+    let rows = ((range.start - start) / row_bytes) as u16..(range.end - start).div_ceil(row_bytes) as u16;
+    let first = bytes_of(geometry, key.segment, rows.clone()).start;
+    let mut assembly =
+        Assembly::new(geometry, rows.len(), (range.start - first) as usize..(range.end - first) as usize);
+
+    let (needed, holder) = (assembly.needed(), |index: u8| group[key.id.position_of(geometry, index)]);
+    // A brick that has left its set is probably down.
+    let mut unasked = Vec::from_iter(0..geometry.width());
+    unasked.sort_by_key(|index| (!holder(*index).is_in_sync, !needed.contains(index)));
+    let mut unasked = VecDeque::from(unasked);
+    let data = usize::from(geometry.data());
+    let mut aim = if needed.iter().all(|index| holder(*index).is_in_sync) { needed.len() } else { data };
+
+    let (mut asked, mut good, mut has_unreachable) = (FuturesUnordered::new(), 0, false);
+    while !assembly.is_complete() {
+        while good + asked.len() < aim
+            && let Some(index) = unasked.pop_front()
+        {
+            let answer = holder(index).ask(volume, Ask::Read(key, rows.clone()));
+            asked.push(async move { (index, answer.await) });
+        }
+        match timeout(PATIENCE, asked.next()).await {
+            Err(_) => aim = group.len(),
+            Ok(None) if !unasked.is_empty() => aim = group.len(),
+            Ok(None) if has_unreachable => return Err(Stop::UNAVAILABLE),
+            Ok(None) => return Err(UNRESTORABLE.into()),
+            Ok(Some((index, answer))) => {
+                has_unreachable |= answer.as_ref().is_err_and(|stop| stop.is_retry());
+                let is_good = if let Ok(Reply::Cells(cells)) = answer { assembly.add(index, cells) } else { false };
+                if is_good { good += 1 } else { aim = aim.max(data) }
+            }
+        }
+    }
+    let restored = match assembly.needs_decoding() {
+        true => volume.blocking(move || assembly.finish()).await.map_err(|_| Stop::UNAVAILABLE)?,
+        false => assembly.finish(),
+    };
+    restored.map_err(|error| {
+        tracing::error!(gfid = %key.gfid, segment = key.segment, "coded data cannot be restored: {error}");
+        UNRESTORABLE.into()
+    })
+}
