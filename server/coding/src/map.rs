@@ -37,6 +37,11 @@ pub fn xattr_name(page: u32) -> String {
     format!("{XATTR_PREFIX}{page}")
 }
 
+/// The most that the pages up to this segment's add to the list of a file's attribute names.
+pub fn names_bytes(last_segment: u32) -> usize {
+    (last_segment / PAGE_SEGMENTS + 1) as usize * (XATTR_PREFIX.len() + "1023\0".len())
+}
+
 /// The page that an attribute holds, if it is one of a row map.
 pub fn page_in(name: &[u8]) -> Option<u32> {
     str::from_utf8(name.strip_prefix(XATTR_PREFIX.as_bytes())?).ok()?.parse().ok()
@@ -117,6 +122,11 @@ impl RowMap {
     /// The number of segments that have coded rows.
     pub fn segment_count(&self) -> usize {
         self.segments.len()
+    }
+
+    /// The number of the last such segment.
+    pub fn last_segment(&self) -> Option<u32> {
+        self.segments.last_key_value().map(|(number, _)| *number)
     }
 
     /// The size of all coded rows.

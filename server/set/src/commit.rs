@@ -28,8 +28,17 @@ pub struct Change {
     keys: Vec<Key>,
     /// Set if it comes from the queue of a mount with `-o writeback`.
     pub(super) queued: Option<Queued>,
-    /// A full set refuses it, although it has no author.
-    pub(super) needs_space: bool,
+    /// Set if a full set refuses it, although it has no author.
+    pub(super) space: Option<SpaceLimit>,
+}
+
+/// How far the set's own change may fill the bricks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum SpaceLimit {
+    /// Up to the reserve, like a client's.
+    Reserve,
+    /// Up to the middle of the reserve.
+    HalfReserve,
 }
 
 /// The data for the write with which a change begins.
@@ -48,14 +57,7 @@ impl Change {
     pub fn new(asker: Option<Asker>, time: Timestamp, steps: Vec<Step>, outcome: Outcome) -> Change {
         let (client, request) = asker.map_or(([0; 16], 0), |asker| (asker.client.0, asker.request));
         let effect = Effect { position: Position::default(), time, client, request, steps, outcome };
-        Change {
-            keys: keys_of(&effect),
-            effect,
-            content: Content::None,
-            author: asker,
-            queued: None,
-            needs_space: false,
-        }
+        Change { keys: keys_of(&effect), effect, content: Content::None, author: asker, queued: None, space: None }
     }
 
     /// A change that a request makes before its last one. It stores no result.
@@ -78,9 +80,9 @@ impl Change {
         Change { queued, ..self }
     }
 
-    /// Says whether the set's own change has to leave the reserve free, as those of clients do.
-    pub fn needing_space(self, needs_space: bool) -> Change {
-        Change { needs_space, ..self }
+    /// Limits the space that the set's own change may take.
+    pub fn within(self, space: Option<SpaceLimit>) -> Change {
+        Change { space, ..self }
     }
 
     /// The request that causes it. `None` for the set's own work and for its parts of other sets' transactions.

@@ -362,6 +362,11 @@ impl Member {
         }
     }
 
+    /// Ends a `want` for a change that `order` gets without a request.
+    pub fn forget_want(&mut self, request: &Request) {
+        self.primary.iter_mut().for_each(|primary| primary.wanted.remove(request));
+    }
+
     /// The free bytes of the fullest other member, as last reported to this primary. `u64::MAX` if there is none.
     pub fn least_free_of_others(&self) -> u64 {
         self.space_of_others().map(|(_, free)| free.bytes).min().unwrap_or(u64::MAX)

@@ -10,13 +10,14 @@ pub use thaws::{Thaws, Wanted};
 use crate::SetEngine;
 use crate::admission::rules::{Obstacle, Rule, Verdict};
 use crate::commit::Change;
-use brickfs_coding::map::{RowMap, SEGMENTS_MAX};
+use brickfs_coding::map::{RowMap, SEGMENTS_MAX, Segment, bytes_of, covered};
+use brickfs_common::attr::Timestamp;
 use brickfs_common::coding::Coding;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_records::effect::Step;
 use brickfs_records::meta::HAS_ROW_MAP;
-use brickfs_replication::key::{Key, TO_END, overlap};
+use brickfs_replication::key::{Key, TO_END};
 use brickfs_store::files::Allocation;
 use std::ops::Range;
 use tokio::time::Instant;
@@ -31,18 +32,18 @@ pub struct State {
     /// The rows that requests wait for.
     pub thaws: Thaws,
     /// The segment that is being coded, as long as nothing has changed it.
-    unchanged: Option<Key>,
+    unchanged: Option<(Gfid, Range<u64>)>,
 }
 
 impl State {
     /// Begins to watch a range of a file for changes, instead of the previous one.
-    pub fn watch(&mut self, gfid: Gfid, Range { start, end }: Range<u64>) {
-        self.unchanged = Some(Key::Data { gfid, start, end });
+    pub fn watch(&mut self, gfid: Gfid, range: Range<u64>) {
+        self.unchanged = Some((gfid, range));
     }
 
     /// Whether this range is watched, and has not changed.
-    pub fn is_unchanged(&self, gfid: Gfid, Range { start, end }: Range<u64>) -> bool {
-        self.unchanged == Some(Key::Data { gfid, start, end })
+    pub fn is_unchanged(&self, gfid: Gfid, range: Range<u64>) -> bool {
+        self.unchanged == Some((gfid, range))
     }
 }
 
@@ -56,14 +57,28 @@ impl SetEngine {
 /// Holds a change of coded rows until they are plain again, and tells the coder about all changes of data.
 pub struct CodedRows;
 
-/// Whether it is the coder's own change, which checks the map itself.
-fn moves_rows(change: &Change) -> bool {
+/// Whether a change sees to the map itself.
+fn ends_with_rows(change: &Change) -> bool {
     matches!(change.steps(), [.., Step::Rows { .. }])
+}
+
+/// The first part of a client's punch, with the step that takes its whole rows out of the map in the same effect. Thawing them
+/// would need the space that the client wants to free. `None` if the range has no coded rows.
+pub fn first_punch(map: &RowMap, gfid: Gfid, range: Range<u64>, now: Timestamp) -> Option<(Range<u64>, Step)> {
+    let (geometry, (number, _)) = (map.geometry(), map.within(range.clone()).next()?);
+    // One effect changes one segment, and a reply can count only 4 GiB.
+    let last = number.min((range.start / geometry.segment_bytes()) as u32 + 7);
+    let part = range.start..range.end.min(bytes_of(geometry, last, 0..geometry.segment_rows()).end);
+    let unmapped = |it: Segment| Segment { rows: it.rows.without(covered(geometry, last, &part)), ..it };
+    let page = map.segment(last).map(|segment| map.page_with(last, unmapped(segment)));
+    Some((part, Step::Rows { gfid: gfid.0, mtime: now, capability: None, page }))
 }
 
 impl Rule for CodedRows {
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
-        for step in change.steps().iter().filter(|_| !moves_rows(change)) {
+        let unmaps = ends_with_rows(change);
+        // The coder checks the map for its own changes.
+        for step in change.steps().iter().filter(|_| !unmaps || change.author().is_some()) {
             let (Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } | Step::SetAttr { gfid, size: Some(_), .. }) =
                 *step
             else {
@@ -76,7 +91,7 @@ impl Rule for CodedRows {
                 Ok(None) | Err(Errno::ESTALE) => continue,
                 Err(error) => return Err(error.into()),
             };
-            let Some(wanted) = in_the_way(&map, set.store.open_file(&gfid)?.size()?, step)? else { continue };
+            let Some(wanted) = in_the_way(&map, set.store.open_file(&gfid)?.size()?, step, unmaps)? else { continue };
             return Err(set
                 .coding
                 .thaws
@@ -88,15 +103,16 @@ impl Rule for CodedRows {
 
     fn note_change(&self, set: &mut SetEngine, change: &Change) {
         let Some(Coding { geometry, .. }) = set.coding.settings else { return };
-        set.coding.unchanged.take_if(|watched| overlap(std::slice::from_ref(watched), change.keys()));
-        match *change.steps() {
+        if let [.., Step::Rows { gfid, page: Some(_), .. }] = *change.steps() {
             // The new page may have dropped the last reference to a fragment.
-            [Step::Rows { gfid, .. }] => return set.coding.agenda.note_garbage(Gfid(gfid)),
-            [Step::Fallocate { .. }, Step::Rows { .. }] => return,
-            _ => {}
+            set.coding.agenda.note_garbage(Gfid(gfid));
+        }
+        if change.author().is_none() && matches!(change.steps(), [Step::Fallocate { .. }, Step::Rows { .. }]) {
+            return;
         }
         for key in change.keys() {
             let Key::Data { gfid, start, end } = *key else { continue };
+            set.coding.unchanged.take_if(|(file, watched)| *file == gfid && start < watched.end && watched.start < end);
             if end == TO_END {
                 // It is a truncation or a deletion. If the record cannot be read, the next sweep finds the fragments.
                 if set.store.meta(&gfid).is_ok_and(|meta| meta.flags & HAS_ROW_MAP != 0) {
@@ -112,11 +128,11 @@ impl Rule for CodedRows {
     }
 }
 
-/// The rows that have to leave the map before a step, in a file of this size.
+/// The rows that have to leave the map before a step, in a file of this size. A punch that `unmaps` is from `first_punch`.
 ///
 /// A truncation leaves the rows beyond the new end in the map, where they are *void*. Unmapping them first would show zeros
 /// in place of data. They have to go before the file grows again.
-fn in_the_way(map: &RowMap, size: u64, step: &Step) -> Result<Option<Wanted>, Errno> {
+fn in_the_way(map: &RowMap, size: u64, step: &Step, unmaps: bool) -> Result<Option<Wanted>, Errno> {
     let (changed, new_size) = match *step {
         Step::Write { offset, length, .. } => {
             let end = offset.saturating_add(length.into());
@@ -127,6 +143,10 @@ fn in_the_way(map: &RowMap, size: u64, step: &Step) -> Result<Option<Wanted>, Er
             match Allocation::of(mode)? {
                 Allocation::Reserve { keeps_size } => (0..0, if keeps_size { size } else { end }),
                 Allocation::Zero { keeps_size } => (offset..end, if keeps_size { size } else { end }),
+                Allocation::Punch if unmaps => {
+                    let cut = |at: u64| at..at.next_multiple_of(map.geometry().row_bytes());
+                    (if map.overlaps(cut(offset)) { cut(offset) } else { cut(end) }, size)
+                }
                 Allocation::Punch => (offset..end, size),
             }
         }

@@ -1,5 +1,6 @@
 //! What an effect demands of the other replicas' file systems: space, and sizes within their limits (PROTOCOL 22).
 
+use brickfs_coding::map;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_records::effect::{Effect, Step};
@@ -91,7 +92,8 @@ pub fn check_xattr(
 pub fn check_xattr_total(store: &mut dyn BrickStore, gfid: &Gfid, (name, value): (&[u8], &[u8])) -> Result<(), Errno> {
     let names = store.xattr_names(gfid)?;
     let others: Vec<&[u8]> = names.split(|byte| *byte == 0).filter(|it| !it.is_empty() && *it != name).collect();
-    let names_bytes: usize = others.iter().chain([&name]).map(|name| name.len() + 1).sum();
+    let pages_bytes = store.row_map(gfid)?.and_then(|map| map.last_segment()).map_or(0, map::names_bytes);
+    let names_bytes = pages_bytes + others.iter().chain([&name]).map(|name| name.len() + 1).sum::<usize>();
     let mut values_bytes = value.len();
     if value.len() > SMALL_VALUE_BYTES && others.len() >= FEW_XATTRS {
         for other in others {
@@ -103,6 +105,11 @@ pub fn check_xattr_total(store: &mut dyn BrickStore, gfid: &Gfid, (name, value):
     } else {
         Ok(())
     }
+}
+
+/// Whether a file's attribute names leave room for the pages of a row map that reaches this segment.
+pub fn has_room_for_map(store: &mut dyn BrickStore, gfid: &Gfid, segment: u32) -> Result<bool, Errno> {
+    Ok(store.xattr_names(gfid)?.len() + map::names_bytes(segment) <= XATTR_NAMES_MAX_BYTES)
 }
 
 /// Whether a file system with these limits can store an object that has this many names.

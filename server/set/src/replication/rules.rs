@@ -5,6 +5,7 @@ use crate::admission::rules::{Call, Obstacle, Rule, Verdict, wait_if};
 use crate::commit::Change;
 use crate::{Retry, SetEngine};
 use brickfs_common::errno::Errno;
+use brickfs_common::ids::ClientId;
 use brickfs_records::effect::Step;
 use brickfs_replication::base::Admission;
 use brickfs_replication::message::Request;
@@ -33,15 +34,31 @@ impl Rule for Primary {
         if change.author().is_some() {
             check_limits(&mut *set.store, replica.member.limits_of_others(), &change.effect)?;
         }
-        match (replica.admit(change.keys(), true), change.author()) {
-            (Err(stop), Some(author)) if stop.is_retry() => {
+        match (replica.admit(change.keys(), true), waiter(change)) {
+            (Err(stop), Some(request)) if stop.is_retry() => {
                 // The next heal of these keys comes after this request.
-                let request = Request { client: author.client, number: author.request };
                 replica.member.want(replica.now_ms(), request, change.keys());
                 Err(Obstacle::Wait)
             }
             (admitted, _) => Ok(admitted?),
         }
+    }
+
+    fn note_change(&self, set: &mut SetEngine, change: &Change) {
+        if change.author().is_none()
+            && let (Some(request), Some(replica)) = (waiter(change), set.replica_mut())
+        {
+            replica.member.forget_want(&request);
+        }
+    }
+}
+
+/// The request to which a heal gives way. A thaw has no author, but requests wait for it, so its file stands in for one.
+fn waiter(change: &Change) -> Option<Request> {
+    match (change.author(), change.steps()) {
+        (Some(author), _) => Some(Request { client: author.client, number: author.request }),
+        (None, [.., Step::Rows { gfid, .. }]) => Some(Request { client: ClientId(*gfid), number: 0 }),
+        (None, _) => None,
     }
 }
 

@@ -255,8 +255,9 @@ impl BrickStore for PosixStore {
         let stat = self.stat_raw(gfid, &meta);
         let mut stat = register::note_object(self, gfid, stat)?;
         if meta.kind == Kind::File {
-            tracked::correct_stat(&self.checksums, gfid, &mut stat);
+            // This comes first, because a file without blocks would have its whole ledger read.
             super::row_maps::count_blocks(self, &meta, &mut stat);
+            tracked::correct_stat(&self.checksums, gfid, &mut stat);
         }
         if meta.is_stand_in() {
             // Programs do not read a file without a size or blocks, and would take it for empty.

@@ -122,7 +122,7 @@ impl FileStore for PosixStore {
         self.refuse_stand_in(gfid)?;
         let (file, disk) = (tracked::open(self, gfid)?, self.disk);
         match self.row_map(gfid)? {
-            Some(map) => row_maps::seek(&map, file.size()?, to, |to| file.seek(disk, to)),
+            Some(map) => row_maps::seek(&map, &file, disk, to),
             None => file.seek(disk, to),
         }
     }
@@ -134,7 +134,9 @@ impl FileStore for PosixStore {
 
     fn next_truncation(&mut self, gfid: &Gfid, target: u64) -> Result<Option<u64>, Errno> {
         let file = self.file(gfid)?;
-        self.disk.truncation_step(&file, target)
+        // A step that cuts a coded row would have to wait for its thaw.
+        let unit = self.row_map(gfid)?.map_or(1, |map| map.geometry().row_bytes());
+        Ok(self.disk.truncation_step(&file, target)?.map(|step| step - step % unit).filter(|step| *step > target))
     }
 
     fn fsync_commits_all_names(&self) -> bool {

@@ -59,11 +59,8 @@ fn redo_steps(store: &mut PosixStore, effect: &Effect) -> Result<bool, Errno> {
             Step::Write { .. } => stands &= redo_write(store, step, &at)?,
             // Later writes may have reached the disk before their records: whoever has no answer asks again.
             Step::Fallocate { .. } if is_cut && store.mount.lost_power() => stands = false,
-            Step::SetAttr { gfid, size: Some(_), .. }
-                if is_cut && store.mount.lost_power() && row_maps::has_void_rows(store, &Gfid(*gfid))? =>
-            {
-                stands = false;
-            }
+            // The position would tell the next redo that the write before this step is complete.
+            Step::Rows { .. } if !stands => row_maps::restore_attributes(store, step)?,
             Step::Make { place, object } if !is_made(store, &Gfid(object.gfid), &at)? => {
                 stands &= store.has_dir(&place.parent())?;
                 if stands {

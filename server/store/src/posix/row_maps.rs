@@ -1,6 +1,9 @@
 //! The row maps of a brick's files: stores their pages, keeps them in memory, and makes coded rows count as data.
 
-use super::{PosixStore, apply::unless, errno, tracked};
+use super::apply::unless;
+use super::copies::unreadable::register;
+use super::tracked::{self, TrackedFile};
+use super::{Disk, PosixStore, errno};
 use crate::coded::{CODED, CodedStore, MapChanges, PlainGuard};
 use crate::files::DataFile as _;
 use crate::fs;
@@ -88,17 +91,19 @@ fn map_of(store: &mut PosixStore, meta: &Meta) -> Result<Option<Arc<RowMap>>, Er
     if let Some(cached) = store.row_maps.cached.get(&meta.gfid) {
         return Ok(cached.clone());
     }
-    let loaded = load(store, &meta.gfid)?.map(Arc::new);
+    let loaded = load(store, &meta.gfid);
+    // Like any unreadable metadata, a damaged map makes the primary hand its role to another replica.
+    let loaded = register::note_object(store, &meta.gfid, loaded)?.map(Arc::new);
     store.row_maps.put(meta.gfid, loaded.clone());
     Ok(loaded)
 }
 
 /// Applies a `Step::Rows`.
 pub(super) fn apply(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<(), Errno> {
-    let Step::Rows { gfid, mtime, capability, page } = step else { return Err(Errno::EIO) };
+    let Step::Rows { gfid, page, .. } = step else { return Err(Errno::EIO) };
     let gfid = &Gfid(*gfid);
-    let path = store.object_path(gfid)?;
     if let Some((page, value)) = page {
+        let path = store.object_path(gfid)?;
         store.row_maps.changes.count(gfid);
         // If the disk refuses the page, the next reader loads what is there.
         let cached = store.row_maps.take(gfid).flatten();
@@ -115,17 +120,17 @@ pub(super) fn apply(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<(
             store.row_maps.put(*gfid, Some(map).filter(|map| map.segment_count() > 0));
         }
     }
-    if let Some(capability) = capability {
-        fs::lsetxattr(&path[..], "security.capability", capability).map_err(errno)?;
-    }
-    tracked::open(store, gfid)?.set_mtime(*mtime)?;
+    restore_attributes(store, step)?;
     store.rewrite_meta(gfid, |meta| meta.position = at.position)
 }
 
-/// Whether a truncation has left mapped rows beyond the end of a file. If the file grew, their old contents would return.
-pub(super) fn has_void_rows(store: &mut PosixStore, gfid: &Gfid) -> Result<bool, Errno> {
-    let Some(map) = store.row_map(gfid)? else { return Ok(false) };
-    Ok(map.overlaps(tracked::open(store, gfid)?.size()?..u64::MAX))
+/// The part of a `Step::Rows` that undoes what a write or a punch has done to the attributes.
+pub(super) fn restore_attributes(store: &mut PosixStore, step: &Step) -> Result<(), Errno> {
+    let Step::Rows { gfid, mtime, capability, .. } = step else { return Err(Errno::EIO) };
+    if let Some(capability) = capability {
+        fs::lsetxattr(store.object_path(&Gfid(*gfid))?, "security.capability", capability).map_err(errno)?;
+    }
+    tracked::open(store, &Gfid(*gfid))?.set_mtime(*mtime)
 }
 
 /// Adds the coded rows to a file's blocks. Programs such as `tar` and `cp` would take the file for a sparse one.
@@ -141,20 +146,17 @@ pub(super) fn count_blocks(store: &mut PosixStore, meta: &Meta, stat: &mut fs::S
     stat.st_blocks = stat.st_blocks.max(dense.min(stat.st_blocks as u64 + coded / 512) as i64);
 }
 
-/// lseek(2) in a file with coded rows. `seek_plain` answers for the file itself.
-pub(super) fn seek(
-    map: &RowMap,
-    size: u64,
-    to: SeekFrom,
-    seek_plain: impl Fn(SeekFrom) -> Result<u64, Errno>,
-) -> Result<u64, Errno> {
+/// lseek(2) in a file with coded rows.
+pub(super) fn seek(map: &RowMap, file: &TrackedFile, disk: Disk, to: SeekFrom) -> Result<u64, Errno> {
+    let (size, seek_plain) = (file.size()?, |to| file.seek(disk, to));
     match to {
         SeekFrom::Data(offset) => {
-            let coded = map.ranges(offset..size).next().map(|range| range.start.max(offset));
-            match (seek_plain(to), coded) {
-                (Ok(plain), Some(coded)) => Ok(plain.min(coded)),
-                (Err(Errno::ENXIO), Some(coded)) => Ok(coded),
-                (found, _) => found,
+            let Some(coded) = map.ranges(offset..size).next().map(|it| it.start.max(offset)) else {
+                return seek_plain(to);
+            };
+            match file.seek_before(disk, to, coded) {
+                Err(Errno::ENXIO) => Ok(coded),
+                plain => Ok(plain?.min(coded)),
             }
         }
         SeekFrom::Hole(offset) => {
@@ -188,15 +190,16 @@ impl CodedStore for PosixStore {
     }
 
     fn written_ranges(&mut self, gfid: &Gfid, range: Range<u64>) -> Result<Vec<Range<u64>>, Errno> {
-        let (file, mut written, mut at) = (tracked::open(self, gfid)?, Vec::new(), range.start);
+        // A `TrackedFile` would check the holes against the ledger up to the end of the file, and hide them if it is damaged.
+        let (file, mut written, mut at) = (self.file(gfid)?, Vec::new(), range.start);
         while at < range.end && written.len() < RANGES_MAX {
-            let start = match file.seek(self.disk, SeekFrom::Data(at)) {
+            let start = match self.disk.seek(&file, SeekFrom::Data(at)) {
                 Ok(start) if start < range.end => start,
                 Ok(_) | Err(Errno::ENXIO) => break,
                 Err(error) => return Err(error),
             };
             // A reservation counts as data while its zeros are in the page cache.
-            let reserved = file.reserved(start..file.seek(self.disk, SeekFrom::Hole(start))?.min(range.end))?;
+            let reserved = file.reserved(start..self.disk.data_end(&file, start..range.end)?)?;
             at = start;
             for reservation in reserved.ranges.iter().chain([&(reserved.end..reserved.end)]) {
                 written.extend(Some(at..reservation.start).filter(|part| !part.is_empty()));

@@ -109,11 +109,16 @@ impl TrackedFile {
 
     /// lseek(2). A damaged file has no holes, because programs would take lost data for zeros without reading it.
     pub fn seek(&self, disk: Disk, to: SeekFrom) -> Result<u64, Errno> {
+        self.seek_before(disk, to, u64::MAX)
+    }
+
+    /// The same for a caller who knows of data at `limit`, so that the hole behind it need not be checked.
+    pub fn seek_before(&self, disk: Disk, to: SeekFrom, limit: u64) -> Result<u64, Errno> {
         let (found, size) = (disk.seek(&self.file, to), self.size()?);
         let (SeekFrom::Data(offset) | SeekFrom::Hole(offset)) = to else { return found };
         let wants_data = matches!(to, SeekFrom::Data(_));
         if wants_data {
-            self.checksums.check_hole(&self.gfid, offset..found.unwrap_or(size), size)?;
+            self.checksums.check_hole(&self.gfid, offset..found.unwrap_or(size).min(limit), size)?;
         }
         if size == self.file.size()? && !self.checksums.is_damaged(&self.gfid, offset..size) {
             return found;

@@ -9,17 +9,23 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid, NodeId, SetId};
 use brickfs_common::volume_spec::reserve_percent;
 use brickfs_replication::space::Growth;
+use brickfs_set::replication::repair::read_or_mark;
 use brickfs_set::replication::shard::Shard as _;
 use brickfs_set::{SetEngine, Stop};
+use brickfs_store::checksums::Checksums;
+use brickfs_store::files::DataFile;
 use brickfs_store::fragments::{self, Listing};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::Range;
 use std::path::Path;
+use xxhash_rust::xxh3::xxh3_128;
 
 /// Most files or fragments in one call.
 pub const KEYS_MAX: usize = 256;
+/// Most data that is read for one digest.
+pub const DIGEST_BYTES_MAX: u64 = 4 << 20;
 
 /// A question or an order to one brick.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -47,6 +53,17 @@ pub enum Ask {
     References(Vec<FragmentKey>),
     /// Deletes fragments.
     Delete(Vec<FragmentKey>),
+    /// A digest of a range of the brick's own copy of a file.
+    Digest(Gfid, Range<u64>, Basis),
+}
+
+/// What a digest is computed from.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub enum Basis {
+    /// The stored checksums, of up to a segment. There is no digest if some are missing, or a piece is damaged.
+    Checksums,
+    /// The data, of up to `DIGEST_BYTES_MAX`.
+    Data,
 }
 
 /// Consecutive cells of a fragment.
@@ -81,6 +98,8 @@ pub enum Reply {
         /// A heal has set files aside on the brick, and those may refer to any fragment.
         has_files_aside: bool,
     },
+    /// To `Digest`.
+    Digest(Option<u128>),
 }
 
 /// A brick of a group.
@@ -135,7 +154,7 @@ impl Holder {
 
 /// Answers a call to this node's brick of a set, which need not be the primary or in sync.
 pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<Reply, Stop> {
-    let path = {
+    let work: Box<dyn FnOnce() -> Result<Reply, Errno> + Send> = {
         let state = &mut *volume.lock();
         let reserve = reserve_percent(&state.map.options);
         let engine = brick(state, set, call.brick)?;
@@ -153,9 +172,31 @@ pub async fn serve(volume: &Volume, set: SetId, call: Call) -> Result<Reply, Sto
             Ask::References(keys) => return Ok(references(engine, keys)),
             _ => {}
         }
-        engine.disk().path().to_owned()
+        if let Ask::Digest(gfid, range, basis) = call.ask {
+            let (file, checksums) = (engine.store().open_file(&gfid)?, engine.disk().checksums().clone());
+            Box::new(move || digest(&checksums, (gfid, &*file), range, basis).map(Reply::Digest))
+        } else {
+            let path = engine.disk().path().to_owned();
+            Box::new(move || on_disk(&path, call.ask))
+        }
     };
-    Ok(volume.blocking(move || on_disk(&path, call.ask)).await.map_err(|_| Stop::UNAVAILABLE)??)
+    Ok(volume.blocking(work).await.map_err(|_| Stop::UNAVAILABLE)??)
+}
+
+fn digest(
+    checksums: &Checksums,
+    (gfid, file): (Gfid, &dyn DataFile),
+    range: Range<u64>,
+    basis: Basis,
+) -> Result<Option<u128>, Errno> {
+    let length = range.end.saturating_sub(range.start);
+    match basis {
+        Basis::Checksums => Ok(checksums.digest_of_range(&gfid, range)),
+        Basis::Data if length > DIGEST_BYTES_MAX => Err(Errno::EINVAL),
+        Basis::Data => {
+            read_or_mark(checksums, file, gfid, (range.start, length as usize)).map(|data| Some(xxh3_128(&data)))
+        }
+    }
 }
 
 /// Whether a brick's own copy of a file needs a fragment. In doubt it does.
@@ -187,7 +228,7 @@ fn on_disk(brick: &Path, ask: Ask) -> Result<Reply, Errno> {
             let keys = files.into_iter().map(|gfid| fragments::list_file(brick, set, gfid));
             return Ok(Reply::Listing(Listing { keys: keys.collect::<Result<Vec<_>, _>>()?.concat(), next: None }));
         }
-        Ask::References(_) => return Err(Errno::EPROTO),
+        Ask::References(_) | Ask::Digest(..) => return Err(Errno::EPROTO),
     }
     Ok(Reply::Done)
 }

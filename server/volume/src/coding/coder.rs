@@ -1,7 +1,7 @@
 //! Codes one segment: it stores the fragments on all bricks of the group, maps the rows, syncs the map, and only then punches
 //! the rows out of the file. A crash between any two steps leaves nothing worse than surplus data.
 
-use super::calls::{Ask, Batch, Holder};
+use super::calls::{Ask, Basis, Batch, DIGEST_BYTES_MAX, Holder, Reply};
 use super::reading;
 use super::term::{Edit, Term, entry};
 use brickfs_coding::codec::encode;
@@ -12,6 +12,7 @@ use brickfs_common::coding::Geometry;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_set::coding::SegmentRef;
+use brickfs_set::replication::capacity::has_room_for_map;
 use brickfs_set::replication::repair::make_readable;
 use brickfs_set::replication::shard::Shard as _;
 use brickfs_set::{SetEngine, Stop};
@@ -20,7 +21,7 @@ use brickfs_store::limit::Limit;
 #[cfg(feature = "simulated")]
 use brickfs_store::sim::mistakes::Mistake;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::future::{join_all, try_join_all};
 use std::ops::Range;
 
 /// Less data than this stays replicated, because each fragment costs an inode and a header.
@@ -28,7 +29,7 @@ pub const CODED_BYTES_MIN: Limit<u64> = Limit { real: 1 << 20, small: 1 };
 /// A segment is coded again if at least one in so many of its rows is plain.
 const RECODE_SHARE: usize = 8;
 /// The file data that is read, encoded or punched in one step.
-const STEP_BYTES: Limit<u64> = Limit { real: 4 << 20, small: 16 << 10 };
+const STEP_BYTES: Limit<u64> = Limit { real: DIGEST_BYTES_MAX, small: 16 << 10 };
 
 /// The state of a segment's rows.
 pub struct Survey {
@@ -121,9 +122,18 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     async fn run(&self, rows: RowSet) -> Result<(), Stop> {
         let Attempt { term, geometry, key, .. } = *self;
+        term.with(|engine| self.check_room(engine))?;
+        term.settle().await?;
+        let have_equal_checksums = self.replicas_agree(whole(geometry, key.segment), Basis::Checksums).await?;
         let mut hashes = Vec::new();
         for run in rows.runs(rows_per_step(geometry)) {
-            let (first, data) = (rows.rank(run.start) as u16, self.read(bytes_of(geometry, key.segment, run)).await?);
+            let (first, range) = (rows.rank(run.start) as u16, bytes_of(geometry, key.segment, run));
+            let data = self.read(range.clone()).await?;
+            if !have_equal_checksums && !self.replicas_agree(range, Basis::Data).await? {
+                term.with(|engine| self.check_unchanged(engine))?;
+                tracing::warn!(gfid = %key.gfid, "a file is not coded, because its replicas differ: run 'brickctl volume heal'");
+                return Err(DAMAGED.into());
+            }
             let encoded = term.volume.blocking(move || encode(geometry, &data)).await.map_err(|_| Stop::UNAVAILABLE)?;
             let cells = |index: u8| encoded.cells[usize::from(index)].clone();
             self.order_all(|index| Ask::Write(Batch { key, geometry, first, cells: cells(index) })).await?;
@@ -131,8 +141,25 @@ impl Attempt<'_> {
         }
         self.order_all(|index| Ask::Seal(Header { key, geometry, index, rows, hashes: hashes.clone() })).await?;
         let map = Segment { id: key.id, rows };
-        term.commit(key.gfid, |engine| self.check_unchanged(engine).map(|()| Edit::Map(geometry, key.segment, map)))
-            .await
+        let edit = |engine: &mut SetEngine| {
+            self.check_unchanged(engine)?;
+            self.check_room(engine).map(|()| Edit::Map(geometry, key.segment, map))
+        };
+        term.commit(key.gfid, edit).await
+    }
+
+    fn check_room(&self, engine: &mut SetEngine) -> Result<(), Stop> {
+        has_room_for_map(engine.store(), &self.key.gfid, self.key.segment)?.then_some(()).ok_or(Errno::E2BIG.into())
+    }
+
+    /// Coding discards all copies but this replica's, which may have rotted before it got its checksums.
+    async fn replicas_agree(&self, range: Range<u64>, basis: Basis) -> Result<bool, Stop> {
+        let replicas = self.group.iter().filter(|holder| holder.set == self.term.set);
+        let ask = |holder: &Holder| holder.ask(&self.term.volume, Ask::Digest(self.key.gfid, range.clone(), basis));
+        let answers = try_join_all(Vec::from_iter(replicas.map(ask))).await?;
+        let digests =
+            Vec::from_iter(answers.into_iter().map(|it| if let Reply::Digest(digest) = it { digest } else { None }));
+        Ok(digests.iter().all(|digest| digest.is_some() && *digest == digests[0]))
     }
 
     fn check_unchanged(&self, engine: &mut SetEngine) -> Result<(), Stop> {
@@ -163,7 +190,12 @@ impl Attempt<'_> {
     async fn order_all(&self, order: impl Fn(u8) -> Ask) -> Result<(), Stop> {
         let holder = |index| self.group[self.key.id.position_of(self.geometry, index)];
         let orders = (0..self.geometry.width()).map(|index| holder(index).order(&self.term.volume, order(index)));
-        join_all(orders).await.into_iter().collect()
+        let results = join_all(orders).await;
+        if results.iter().any(|result| result.is_err_and(|stop| stop.is_retry())) {
+            // A brick that has not answered may still carry out its order.
+            self.term.expect_garbage();
+        }
+        results.into_iter().collect()
     }
 }
 

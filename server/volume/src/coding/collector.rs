@@ -134,14 +134,16 @@ async fn unneeded(
         return Ok(keys);
     }
     // A backup that has not yet applied the last changes would still name their fragments.
-    if !crate::replication::driver::settle_reply(&term.volume, term.set).await {
-        return Err(Stop::UNAVAILABLE);
-    }
+    term.settle().await?;
     let replicas = group.iter().filter(|holder| holder.set == term.set && holder.is_in_sync);
     let questions = Vec::from_iter(replicas.map(|holder| holder.ask(&term.volume, Ask::References(keys.clone()))));
     for answer in try_join_all(questions).await? {
         let Reply::References { needed, has_files_aside } = answer else { return Err(Errno::EPROTO.into()) };
-        keys.retain(|key| !needed.contains(key) && !(has_files_aside && reason == Reason::Sweep));
+        if has_files_aside && reason == Reason::Sweep {
+            term.expect_garbage();
+            return Ok(Vec::new());
+        }
+        keys.retain(|key| !needed.contains(key));
     }
     Ok(keys)
 }

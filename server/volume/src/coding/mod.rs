@@ -26,7 +26,7 @@ mod thaw;
 mod worker;
 
 pub(crate) use calls::serve;
-pub use calls::{Call, Reply};
+pub use calls::{Ask, Call, Reply};
 pub(crate) use gather::UNRESTORABLE;
 pub(crate) use reading::read;
 pub(crate) use thaw::start_thaws;

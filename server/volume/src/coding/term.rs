@@ -2,6 +2,7 @@
 //! another primary may have changed the file otherwise.
 
 use super::calls::{self, Holder};
+use crate::replication::driver::settle_reply;
 use crate::{State, Volume};
 use brickfs_coding::map::{RowMap, Segment};
 use brickfs_common::coding::Geometry;
@@ -10,17 +11,19 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_records::effect::{Outcome, Step};
 use brickfs_records::meta::HAS_CAPABILITY;
-use brickfs_set::commit::{Change, Content};
+use brickfs_set::commit::{Change, Content, SpaceLimit};
 use brickfs_set::replication::{driver, durability, flush};
 use brickfs_set::{SetEngine, Stop};
 use bytes::Bytes;
 use std::ops::Range;
 use std::time::Duration;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
-/// A change that a rule delays is offered again after these pauses, which double.
+/// A change that a rule delays is offered again after these pauses, which double. They stay far below the second for which a
+/// heal gives way.
 const PAUSE_FIRST: Duration = Duration::from_millis(1);
-const PAUSE_LAST: Duration = Duration::from_secs(2);
+const PAUSE_MAX: Duration = Duration::from_millis(32);
+const PATIENCE: Duration = Duration::from_secs(5);
 
 /// One effect on the rows of a file.
 pub enum Edit {
@@ -63,9 +66,19 @@ impl Term {
         calls::group(&self.volume.lock(), geometry, self.set)
     }
 
+    /// Asks for a late sweep. The term may have ended, since the worker outlasts epochs.
+    pub fn expect_garbage(&self) {
+        self.volume.lock().brick(self.set).into_iter().for_each(|engine| engine.coding().agenda.expect_garbage());
+    }
+
     /// A file of the set.
     pub fn object(&self, gfid: Gfid) -> ObjectRef {
         ObjectRef { gfid, home: self.set }
+    }
+
+    /// Waits until all in-sync replicas have applied the changes so far.
+    pub async fn settle(&self) -> Result<(), Stop> {
+        settle_reply(&self.volume, self.set).await.then_some(()).ok_or(Stop::UNAVAILABLE)
     }
 
     /// Makes a file's data and its map durable on all in-sync replicas.
@@ -86,13 +99,13 @@ impl Term {
         gfid: Gfid,
         mut decide: impl FnMut(&mut SetEngine) -> Result<Edit, Stop>,
     ) -> Result<(), Stop> {
-        let mut pause = PAUSE_FIRST;
+        let (mut pause, since) = (PAUSE_FIRST, Instant::now());
         while !self.try_commit(gfid, &mut decide)? {
-            if pause > PAUSE_LAST {
+            if since.elapsed() > PATIENCE {
                 return Err(Stop::UNAVAILABLE);
             }
             sleep(pause).await;
-            pause *= 2;
+            pause = PAUSE_MAX.min(pause * 2);
         }
         Ok(())
     }
@@ -102,8 +115,8 @@ impl Term {
         let time = state.now();
         let engine = self.engine(state)?;
         let edit = decide(engine)?;
-        let (steps, content, needs_space) = steps_of(engine, gfid, edit)?;
-        let change = Change::new(None, time, steps, Outcome::default()).with(content).needing_space(needs_space);
+        let (steps, content, space) = steps_of(engine, gfid, edit)?;
+        let change = Change::new(None, time, steps, Outcome::default()).with(content).within(space);
         // The rule for overwrites holds only the requests of clients.
         if !engine.may_write_over(change.keys()) {
             flush::name_overwritten(&self.volume, state, self.set);
@@ -120,7 +133,7 @@ pub fn entry(engine: &mut SetEngine, gfid: Gfid, number: u32) -> Result<Option<S
     Ok(engine.store().row_map(&gfid)?.and_then(|map| map.segment(number)))
 }
 
-fn steps_of(engine: &mut SetEngine, gfid: Gfid, edit: Edit) -> Result<(Vec<Step>, Content, bool), Errno> {
+fn steps_of(engine: &mut SetEngine, gfid: Gfid, edit: Edit) -> Result<(Vec<Step>, Content, Option<SpaceLimit>), Errno> {
     let store = engine.store();
     let mtime = store.open_file(&gfid)?.mtime()?;
     #[cfg(feature = "simulated")]
@@ -138,16 +151,17 @@ fn steps_of(engine: &mut SetEngine, gfid: Gfid, edit: Edit) -> Result<(Vec<Step>
     Ok(match edit {
         Edit::Map(geometry, number, segment) => {
             let map = store.row_map(&gfid)?.unwrap_or_else(|| RowMap::new(geometry).into());
-            (vec![rows(Some(map.page_with(number, segment)))], Content::None, false)
+            (vec![rows(Some(map.page_with(number, segment)))], Content::None, None)
         }
         Edit::Punch(Range { start, end }) => {
             let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
             let punch = Step::Fallocate { gfid: gfid.0, mode, offset: start, length: end - start };
-            (vec![punch, rows(None)], Content::None, false)
+            (vec![punch, rows(None)], Content::None, None)
         }
         Edit::WriteBack { offset, data, may_use_reserve } => {
             let write = Step::Write { gfid: gfid.0, offset, length: data.len() as u32, append: false };
-            (vec![write, rows(None)], Content::Data(data), !may_use_reserve)
+            let space = if may_use_reserve { SpaceLimit::HalfReserve } else { SpaceLimit::Reserve };
+            (vec![write, rows(None)], Content::Data(data), Some(space))
         }
     })
 }

@@ -12,6 +12,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::{Answer, FopReply, ObjectRef, WriteFlags};
 use brickfs_records::effect::{Outcome, Step};
 use brickfs_set::Stop;
+use brickfs_set::coding::first_punch;
 use brickfs_set::commit::{Change, Content};
 use brickfs_set::replication::repair::read_or_mark;
 use brickfs_store::BrickStore;
@@ -55,19 +56,26 @@ pub fn fallocate(
         return Err(Errno::EFBIG.into());
     }
     state.set(object.home)?.store().open_file(&object.gfid)?;
-    // The whole range is checked first, so that a refused request has changed nothing.
-    let (time, whole) = (state.now(), Step::Fallocate { gfid: object.gfid.0, mode, offset, length });
-    state.set(object.home)?.check_change(&Change::preparing(ask.asker, time, vec![whole]))?;
+    // The whole range is checked first, so that a refused request has changed nothing. A punch of coded rows is refused only
+    // for the rows at its ends.
+    let map = state.set(object.home)?.store().row_map(&object.gfid)?.filter(|_| allocation == Allocation::Punch);
+    if map.is_none() {
+        let (time, whole) = (state.now(), Step::Fallocate { gfid: object.gfid.0, mode, offset, length });
+        state.set(object.home)?.check_change(&Change::preparing(ask.asker, time, vec![whole]))?;
+    }
     if ask.uid != 0 {
         file_io::kill_priv(state, object, ask.asker)?;
     }
     let piece = length.min(state.set(object.home)?.store().allocation_step(&object.gfid, allocation, offset)?);
+    let time = state.now();
+    let coded = map.and_then(|map| first_punch(&map, object.gfid, offset..offset + piece, time));
+    let (piece, last_step) =
+        coded.map_or_else(|| (piece, touch(object, time)), |(part, rows)| (part.end - offset, rows));
     // What is all done says no more than that.
     let written = u32::try_from(piece).ok().filter(|_| piece < length).map(|count| (count, offset));
-    let time = state.now();
     let allocate = Step::Fallocate { gfid: object.gfid.0, mode, offset, length: piece };
     let outcome = Outcome { written, ..of(object) };
-    state.commit(object.home, Some(ask.asker), time, vec![allocate, touch(object, time)], outcome)?;
+    state.commit(object.home, Some(ask.asker), time, vec![allocate, last_step], outcome)?;
     let answer = written.map_or(Answer::Done, |(count, offset)| Answer::Written { count, offset });
     Ok(FopReply { result: Ok(answer), attr: Some(state.attr_at_home(object)?), ..done(ask.asker.request) })
 }

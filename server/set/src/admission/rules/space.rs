@@ -9,7 +9,7 @@ use crate::admission::queued_room::{allow_overdraft, leave_room};
 use crate::admission::space::{
     OBJECT_BYTES, can_afford, capacity, check_records, check_space, count_growth, wait_for_inodes,
 };
-use crate::commit::Change;
+use crate::commit::{Change, SpaceLimit};
 use crate::replication::disks;
 use crate::{SetEngine, Stop};
 use brickfs_common::attr::Kind;
@@ -48,7 +48,8 @@ impl Rule for FreeSpace {
             };
             let fits = fits_in_place(set, step)?
                 || is_mirror_record(step) && capacity(set)?.available_bytes > MIRROR_RECORD_BYTES
-                || allow_overdraft(set, change) && can_afford(set, growth)?;
+                || (change.space == Some(SpaceLimit::HalfReserve) || allow_overdraft(set, change))
+                    && can_afford(set, growth)?;
             if !fits {
                 return Err(full.into());
             }
@@ -69,7 +70,7 @@ impl Rule for FreeSpace {
 fn growth_of(set: &SetEngine, change: &Change, step: &Step) -> Option<Growth> {
     let is_arriving = matches!(step, Step::Write { gfid, .. } | Step::Fallocate { gfid, .. } if set.transit.receiving.contains_key(&Gfid(*gfid)));
     let (bytes, inodes) = match step {
-        _ if change.author().is_none() && !is_arriving && !change.needs_space => return None,
+        _ if change.author().is_none() && !is_arriving && change.space.is_none() => return None,
         Step::Make { object, .. } if matches!(object.kind, Kind::File | Kind::Directory | Kind::Symlink) => {
             (OBJECT_BYTES, 1)
         }

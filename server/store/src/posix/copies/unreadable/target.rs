@@ -13,7 +13,7 @@ use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_records::effect::Place;
-use brickfs_records::meta::{IS_STAND_IN, Meta};
+use brickfs_records::meta::{HAS_ROW_MAP, IS_STAND_IN, Meta};
 use brickfs_records::stripe_record::IS_STRIPED;
 use brickfs_replication::key::Key;
 
@@ -39,8 +39,8 @@ pub(in super::super) fn take_stand_in(store: &mut PosixStore, gfid: &Gfid, sent:
         }
         Kind::Directory => own.place = sent.place.or(own.place),
         Kind::File => {
-            // The size of a striped file is not in its checksums.
-            if meta.flags & (IS_STRIPED | IS_STAND_IN) == 0
+            // The size of a striped file is not in its checksums, and neither are coded rows.
+            if meta.flags & (IS_STRIPED | HAS_ROW_MAP | IS_STAND_IN) == 0
                 && digest_xattr(store, gfid).is_some_and(|digest| sent.xattrs.contains(&digest))
             {
                 store.unreadable.news.may_differ = true;
