@@ -25,6 +25,7 @@ pub struct Agenda {
     garbage: BTreeSet<Gfid>,
     has_dropped_segments: bool,
     has_dropped_garbage: bool,
+    expects_garbage: bool,
     worker: Weak<()>,
     is_resting: bool,
 }
@@ -91,6 +92,16 @@ impl Agenda {
     /// Takes up to `max` such files.
     pub fn take_garbage(&mut self, max: usize) -> Vec<Gfid> {
         std::iter::from_fn(|| self.garbage.pop_first()).take(max).collect()
+    }
+
+    /// Notes that there may be garbage later which cannot be collected now.
+    pub fn expect_garbage(&mut self) {
+        self.expects_garbage = true;
+    }
+
+    /// Whether that has been noted since the last call.
+    pub fn take_expected_garbage(&mut self) -> bool {
+        std::mem::take(&mut self.expects_garbage)
     }
 
     /// Whether segments, and whether files with garbage, have been dropped since the last call.

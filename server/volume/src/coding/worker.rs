@@ -29,6 +29,8 @@ const REST: Limit<Duration> = Limit { real: Duration::from_secs(1), small: Durat
 /// The time between two walks or sweeps, and after one that has missed something.
 const PERIOD: Duration = Duration::from_hours(24);
 const SOON: Limit<Duration> = Limit { real: Duration::from_mins(10), small: Duration::from_secs(2) };
+/// A late sweep runs this long after the last reason to expect garbage.
+const LATE: Limit<Duration> = Limit { real: Duration::from_hours(1), small: Duration::from_secs(30) };
 /// Garbage is collected at most this often, because each round flushes the set.
 const COLLECT_EVERY: Limit<Duration> = Limit { real: Duration::from_secs(5), small: Duration::from_millis(300) };
 /// A partly coded segment has to be idle for so many idle times. Its rows have been rewritten before, and may be again.
@@ -50,6 +52,8 @@ pub fn start(volume: &Volume, state: &mut State, set: SetId) {
         settings,
         walk: Pass::due(now),
         sweep: Pass::due(now),
+        late_sweep_at: None,
+        group_epochs: 0,
         collect_at: now,
         last_error: None,
     };
@@ -103,6 +107,9 @@ struct Worker {
     settings: Coding,
     walk: Pass<Walk>,
     sweep: Pass<Sweep>,
+    late_sweep_at: Option<Instant>,
+    /// A sum of the epochs of the group's sets, which grows with each of them.
+    group_epochs: u64,
     collect_at: Instant,
     /// A repeated error is logged once.
     last_error: Option<Errno>,
@@ -146,6 +153,7 @@ impl Worker {
         if has_dropped_garbage {
             self.sweep.repeat_soon();
         }
+        self.plan_late_sweep();
         let results =
             [self.collect(term).await, self.next_segment(term).await, self.walk(term).await, self.sweep(term).await];
         for result in results {
@@ -156,6 +164,21 @@ impl Worker {
             }
         }
         results.contains(&Ok(true))
+    }
+
+    /// Garbage can appear after a collection: the orders of an abandoned attempt arrive late, or a power loss undoes a
+    /// deletion. A former primary and a power loss both show as a new epoch in the group.
+    fn plan_late_sweep(&mut self) {
+        let (map, now) = (self.volume.lock().map.clone(), Instant::now());
+        let group = self.settings.geometry.group(&map, self.set);
+        let epochs = group.into_iter().flatten().map(|(set, _)| set.epoch).sum();
+        let is_expected = self.agenda(Agenda::take_expected_garbage) == Some(true);
+        if std::mem::replace(&mut self.group_epochs, epochs) != epochs || is_expected {
+            self.late_sweep_at = Some(now + LATE.get());
+        }
+        if self.late_sweep_at.take_if(|at| *at <= now).is_some() {
+            self.sweep.repeat_soon();
+        }
     }
 
     async fn collect(&mut self, term: &Term) -> Result<bool, Stop> {
