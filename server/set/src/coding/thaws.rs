@@ -30,6 +30,7 @@ pub struct Wanted {
 struct Ended {
     gfid: Gfid,
     range: Range<u64>,
+    could_use_reserve: bool,
     failure: Option<(Errno, Instant)>,
 }
 
@@ -44,11 +45,11 @@ pub struct Thaws {
 impl Thaws {
     /// Asks for a thaw. Fails with the error of a recent one of the same rows.
     pub(super) fn want(&mut self, gfid: Gfid, wanted: Wanted, now: Instant) -> Result<(), Errno> {
-        for Ended { range, failure, .. } in self.ended.iter().filter(|ended| ended.gfid == gfid) {
+        for Ended { range, could_use_reserve, failure, .. } in self.ended.iter().filter(|ended| ended.gfid == gfid) {
             if let Some((error, at)) = *failure
                 && now < at + FAILURE_LASTS
                 && (range.start < wanted.range.end && wanted.range.start < range.end)
-                && !(error == Errno::ENOSPC && wanted.may_use_reserve)
+                && !(error == Errno::ENOSPC && wanted.may_use_reserve && !could_use_reserve)
             {
                 return Err(error);
             }
@@ -95,9 +96,10 @@ impl Thaws {
     }
 
     /// Notes which rows a thaw has worked on, and the error that its requests have to get.
-    pub fn end(&mut self, gfid: Gfid, range: Range<u64>, error: Option<Errno>, now: Instant) {
+    pub fn end(&mut self, gfid: Gfid, rows: Wanted, error: Option<Errno>, now: Instant) {
+        let Wanted { range, may_use_reserve: could_use_reserve } = rows;
         self.ended.truncate(ENDED_MAX - 1);
-        self.ended.push_front(Ended { gfid, range, failure: error.map(|error| (error, now)) });
+        self.ended.push_front(Ended { gfid, range, could_use_reserve, failure: error.map(|error| (error, now)) });
     }
 }
 
@@ -110,7 +112,7 @@ mod tests {
     #[test]
     fn a_failure_concerns_its_rows_for_a_moment_and_no_truncation_on_a_full_set() {
         let (mut thaws, now) = (Thaws::default(), Instant::now());
-        thaws.end(FILE, 100..200, Some(Errno::ENOSPC), now);
+        thaws.end(FILE, Wanted { range: 100..200, may_use_reserve: false }, Some(Errno::ENOSPC), now);
         let mut want = |range, may_use_reserve, at| thaws.want(FILE, Wanted { range, may_use_reserve }, at);
         assert_eq!(want(150..151, false, now), Err(Errno::ENOSPC));
         assert_eq!([want(200..201, false, now), want(150..200, true, now)], [Ok(()); 2]);
@@ -120,7 +122,7 @@ mod tests {
     #[test]
     fn only_a_sequential_writer_gets_rows_in_advance() {
         let mut thaws = Thaws::default();
-        thaws.end(FILE, 100..200, None, Instant::now());
+        thaws.end(FILE, Wanted { range: 100..200, may_use_reserve: false }, None, Instant::now());
         assert_eq!((thaws.ahead(FILE, &(200..210)), thaws.ahead(FILE, &(300..310))), (Some(200..400), None));
     }
 }

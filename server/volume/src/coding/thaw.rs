@@ -58,7 +58,7 @@ async fn for_request(term: Term, gfid: Gfid, wanted: Wanted, token: Arc<()>) {
         }
     };
     if let (Some(range), Some(engine)) = (range, term.volume.lock().brick(term.set)) {
-        engine.coding().thaws.end(gfid, range, error, Instant::now());
+        engine.coding().thaws.end(gfid, Wanted { range, ..wanted }, error, Instant::now());
     }
     release(&term, token);
 }
