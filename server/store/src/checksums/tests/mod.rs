@@ -2,6 +2,7 @@
 
 mod bad_blocks;
 mod clones;
+mod coded_rows;
 mod costs;
 mod crashes;
 mod damage;

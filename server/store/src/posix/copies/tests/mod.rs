@@ -9,6 +9,7 @@ mod history;
 mod killed;
 mod long_records;
 mod units;
+mod written_ranges;
 
 use super::super::PosixStore;
 use super::Content;
