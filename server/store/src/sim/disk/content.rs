@@ -180,6 +180,11 @@ impl Data {
         offset < self.durable.size && self.durable.pages.contains_key(&page) && !self.unsynced.iter().any(touches)
     }
 
+    /// What the disk has, without the unsynced changes.
+    pub fn durable(&self) -> &Content {
+        &self.durable
+    }
+
     pub fn is_readable(&self, offset: u64, length: usize) -> bool {
         self.bad_pages.range(page_of(offset)..offset + length as u64).next().is_none()
     }

@@ -4,10 +4,12 @@
 //! A device has an ordered journal: a power loss brings its metadata back to the state after any call since the last commit.
 //! File data follows the rules in `content`. A brick's effect log keeps a prefix of its unsynced writes.
 //!
-//! `calls` has the system calls, `tree` the inodes and the journal, and `image` and `pages` read a brick for the oracle.
+//! `calls` has the system calls, `tree` the inodes and the journal, and `image`, `pages` and `exposure` read a brick for the
+//! oracle.
 
 mod calls;
 pub mod content;
+mod exposure;
 mod image;
 mod pages;
 #[cfg(test)]
@@ -21,6 +23,7 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 pub use calls::{Descriptor, SimulatedPath};
+pub use exposure::Exposed;
 pub use image::{Fs, LIMBO, Spot};
 pub use pages::take_watched_change;
 use std::cell::RefCell;
