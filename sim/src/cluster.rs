@@ -3,6 +3,7 @@
 use super::intercept::Rules;
 use super::manager::Manager;
 use super::network::Network;
+use super::oracle::coding::CodedData;
 use super::oracle::damage::Watched;
 use super::process::{Node, node_index};
 use super::rng::Rng;
@@ -60,6 +61,17 @@ pub enum Event {
     QueuedChange,
     /// A disk has lost an inode, a directory block or a block of extended attributes. Only `workload::listings` does that.
     BadMetadata,
+    /// A mapped row has been punched. This and the following events need an erasure-coded volume.
+    RowCoded,
+    RowThawed,
+    /// A read has succeeded although a data cell was out of reach.
+    RowDecoded,
+    FragmentCollected,
+    /// A disk has lost a fragment or a byte of one.
+    FragmentDestroyed,
+    /// A node has died for good.
+    NodeLost,
+    CodingOff,
 }
 
 impl Event {
@@ -137,6 +149,7 @@ pub struct Cluster {
     /// The causes of the findings that the nodes have stored for the verdict on health.
     pub stored_findings: Mutex<Vec<Cause>>,
     pub watched: Watched,
+    pub coded: CodedData,
     rng: Mutex<Rng>,
     report: Mutex<Report>,
 }
@@ -160,6 +173,7 @@ impl Cluster {
             settles_transactions: true.into(),
             stored_findings: Mutex::default(),
             watched: Watched::default(),
+            coded: CodedData::default(),
             rng,
             report,
         };

@@ -89,6 +89,9 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<
     if cluster.scenario.has_bad_metadata {
         return workload::listings::play(cluster, clients).await.unwrap_or_else(|finding| cluster.fail(finding));
     }
+    if cluster.scenario.coding.is_some_and(|plan| !plan.has_usual_programs) {
+        return workload::coded::play(cluster, clients, mounts).await.unwrap_or_else(|finding| cluster.fail(finding));
+    }
     let Some(workload) = Workload::set_up(cluster, clients).await else { return };
     let node = cluster.below(cluster.nodes.len());
     let coherent =
@@ -107,7 +110,7 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<
         futures::join!(workload.run(mounts), faults::inject(cluster), replacement::operate(cluster));
         workload.scrub().await;
     };
-    futures::join!(work, manager::resize(cluster));
+    futures::join!(work, manager::resize(cluster), workload::coded::disturb(cluster));
     come_to_rest(cluster).await;
     workload.sequence.retry(&clients[0]).await.unwrap_or_else(|finding| cluster.fail(finding));
     workload.check().await;
@@ -136,6 +139,7 @@ async fn come_to_rest(cluster: &Cluster) {
     let mut quiet = 0;
     while quiet < 2 {
         sleep(Duration::from_millis(600)).await;
+        oracle::coding::discard_unconfirmed_files(cluster);
         quiet = if oracle::unrest(cluster).is_none() { quiet + 1 } else { 0 };
     }
 }

@@ -7,7 +7,7 @@ use super::intercept::Body;
 use super::network::{self, Host};
 use super::oracle::damage;
 use super::process::{Process, node_id, node_index};
-use super::scenario::{Resizing, Scenario};
+use super::scenario::{CodingPlan, Resizing, Scenario};
 use super::server;
 use brickfs_cluster::command::snapshot::SnapshotAction;
 use brickfs_cluster::command::{
@@ -18,6 +18,7 @@ use brickfs_cluster::state::{ClusterState, NodeState, VolumeState};
 use brickfs_common::attr::Attr;
 use brickfs_common::cluster::elastic::RunState;
 use brickfs_common::cluster::map::VolumeMap;
+use brickfs_common::coding::Geometry;
 use brickfs_common::ids::{BrickId, ClusterId, SetId, VolumeId};
 use brickfs_common::membership::care::Heard;
 use brickfs_common::membership::transition::{SetChange, apply_change};
@@ -33,6 +34,8 @@ use tokio::time::{Instant, sleep};
 pub const VOLUME: VolumeId = VolumeId([2; 16]);
 pub const VOLUME_NAME: &str = "sim";
 pub const BLOCK_BYTES: u64 = 64 << 10;
+/// The option `coding-idle` of an erasure-coded volume.
+const CODING_IDLE_MS: u64 = 300;
 /// A node that has been silent for this long is lost, as with the default lease.
 const LOST_AFTER: Duration = Duration::from_millis(1_250);
 
@@ -97,6 +100,13 @@ impl Manager {
         }
         if scenario.checkpoint_ticks.is_none() {
             cluster = apply(&cluster, &checksums("off")).unwrap();
+        }
+        if let Some(CodingPlan { geometry, .. }) = scenario.coding {
+            let min_in_sync = option("min-in-sync", &(geometry.replicas() - u16::from(geometry.parity())).to_string());
+            for command in [min_in_sync, coding(Some(geometry)), option("coding-idle", &format!("{CODING_IDLE_MS}ms"))]
+            {
+                cluster = apply(&cluster, &command).unwrap();
+            }
         }
         if scenario.is_scripted {
             // With leases, a restarted node would make the script wait for the handshake of its idle client.
@@ -256,6 +266,15 @@ pub fn cache_leases(value: &str) -> Command {
 /// Sets the option `checksums`.
 pub fn checksums(value: &str) -> Command {
     Command::SetOption { name: VOLUME_NAME.into(), key: "checksums".into(), value: value.into() }
+}
+
+fn option(key: &str, value: &str) -> Command {
+    Command::SetOption { name: VOLUME_NAME.into(), key: key.into(), value: value.into() }
+}
+
+/// Sets the option `coding` to a geometry, or to `off`.
+pub fn coding(geometry: Option<Geometry>) -> Command {
+    option("coding", &geometry.map_or("off".into(), |it| format!("{it}/{}/{}", it.cell_bytes(), it.segment_rows())))
 }
 
 pub fn resizing(action: ResizeAction) -> Command {

@@ -5,7 +5,7 @@ use super::cluster::{Clock, Cluster, Event, lock};
 use super::disk::{self, SharedDisks};
 use super::manager::{self, VersionedMap};
 use super::network::Host;
-use super::oracle::damage;
+use super::oracle::{coding, damage};
 use super::scenario::Scenario;
 use super::server::{self, Server};
 use brickfs_common::attr::Timestamp;
@@ -207,6 +207,7 @@ impl Process {
                 me.cluster.fail(format!("node {} panics: {text:?}", me.node));
             }
             damage::check_step(&me.cluster, me.node);
+            coding::check_step(&me.cluster);
             if !me.is_alive() {
                 me.die_at_store_call();
             }

@@ -1,7 +1,9 @@
 //! The shape of a volume and the kinds of faults in one history, drawn from its seed.
 
 use super::disk::BLOCK_ERRORS;
+use super::disk::content::PAGE_BYTES;
 use super::rng::Rng;
+use brickfs_common::coding::Geometry;
 use brickfs_common::errno::Errno;
 
 /// A kind of fault.
@@ -33,6 +35,26 @@ pub enum Resizing {
     Grow,
     /// Adds one, and removes the first, which is the home of the root directory.
     Replace,
+}
+
+/// What an erasure-coded volume loses for good.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Loss {
+    Nothing,
+    /// As many bricks of each group as the code has parity lose fragments, while the other faults happen.
+    Fragments,
+    /// The nodes of as many bricks die, after the volume has recovered from the other faults.
+    Nodes,
+}
+
+/// The part of a scenario that only an erasure-coded volume has.
+#[derive(Clone, Copy, Debug)]
+pub struct CodingPlan {
+    /// A row is a multiple of the disk's page, so that punching it leaves a hole.
+    pub geometry: Geometry,
+    pub loss: Loss,
+    /// Whether the programs of an ordinary history run, instead of those of `workload::coded`.
+    pub has_usual_programs: bool,
 }
 
 /// See the file's header.
@@ -67,6 +89,8 @@ pub struct Scenario {
     pub is_light: bool,
     /// Whether only the programs of `workload::listings` run.
     pub has_bad_metadata: bool,
+    /// `None` if the volume is only replicated.
+    pub coding: Option<CodingPlan>,
     /// A script causes all faults, and no message is late by chance.
     pub is_scripted: bool,
 }
@@ -106,6 +130,7 @@ impl Scenario {
             },
             is_light: false,
             has_bad_metadata: false,
+            coding: None,
             is_scripted: false,
         }
     }
@@ -141,12 +166,44 @@ impl Scenario {
         }
     }
 
+    /// The history of a seed on an erasure-coded volume, without the commands that such a volume refuses.
+    pub fn coded(seed: u64) -> Scenario {
+        let (mut rng, full) = (Rng::new(seed.rotate_left(32) ^ 2), Scenario::of(seed));
+        let (code, nodes, sets) =
+            rng.pick(&[("2+1", 3, 1), ("2+1", 3, 1), ("2+1", 4, 2), ("4+2", 3, 2), ("4+2", 6, 2), ("4+2", 6, 2)]);
+        let (code, has_usual_programs) = (Geometry::parse(code).unwrap(), rng.is_one_in(10));
+        // The usual programs write single pages.
+        let row_bytes = PAGE_BYTES as u32 * if has_usual_programs { 1 } else { rng.pick(&[1, 2]) };
+        let geometry = code.with_sizes(row_bytes / u32::from(code.data()), rng.pick(&[2, 4, 4, 8])).unwrap();
+        let loss = rng.pick(&[Loss::Nothing, Loss::Fragments, Loss::Nodes][..if has_usual_programs { 2 } else { 3 }]);
+        Scenario {
+            nodes,
+            replicas: geometry.replicas().into(),
+            sets,
+            stripe: 1,
+            resizing: Resizing::None,
+            checkpoint_ticks: full.checkpoint_ticks.or(Some(2)),
+            has_quotas: false,
+            has_snapshots: false,
+            replacements: 0,
+            coding: Some(CodingPlan { geometry, loss, has_usual_programs }),
+            ..full
+        }
+    }
+
+    /// The code of an erasure-coded volume.
+    pub fn geometry(&self) -> Geometry {
+        self.coding.expect("the volume is erasure-coded").geometry
+    }
+
     pub fn loses_power(&self) -> bool {
         self.is_scripted || self.faults.iter().any(|fault| matches!(fault, Fault::PowerLoss | Fault::Blackout))
     }
 
     /// The nodes of a set's replicas.
     pub fn nodes_of(&self, set: usize) -> impl Iterator<Item = usize> {
-        (set..set + self.replicas).map(|node| node % self.nodes)
+        // The sets of a group share no node unless they have to.
+        let first = set * if self.coding.is_some() && self.nodes >= 2 * self.replicas { self.replicas } else { 1 };
+        (first..first + self.replicas).map(|node| node % self.nodes)
     }
 }

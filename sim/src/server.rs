@@ -229,7 +229,7 @@ impl Machine for Simulated {
         self.0.cluster.clock.now()
     }
 
-    /// The nodes' clocks run at rates that differ by up to 3%.
+    /// The nodes' clocks run at rates that differ by 1% from one node to the next.
     fn uptime_ms(&self) -> u64 {
         1_000_000 + self.0.cluster.clock.elapsed().as_millis() as u64 * (99 + self.0.node as u64) / 100
     }

@@ -7,6 +7,8 @@ use super::mistakes::Mistake;
 use super::oracle::damage::{DAMAGE_IS_READ, LAST_COPY_IS_DESTROYED};
 use super::run;
 use super::scenario::{Fault, Scenario};
+use super::workload::coded::model::WRONG_DATA;
+use super::workload::coded::rewriter::IDLE_FILE_CHANGES;
 use super::workload::listings::NAME_IS_MISSING;
 use brickfs_client::mistakes::Mistake as ClientMistake;
 use std::collections::BTreeMap;
@@ -20,10 +22,12 @@ use tracing_subscriber::fmt::time::FormatTime;
 const SEEDS: u64 = 60;
 /// The same for each of the lighter kinds of history.
 const LIGHT_SEEDS: u64 = 60;
+/// The same for erasure-coded volumes.
+const CODED_SEEDS: u64 = 50;
 /// The seeds among which a planted mistake must be found. The search ends at the first that finds it.
 const SEARCHED_SEEDS: u64 = 1200;
 
-/// A kind of history: `Scenario::of`, `Scenario::light` or `Scenario::bad_metadata`.
+/// A kind of history: `Scenario::of`, `Scenario::light`, `Scenario::bad_metadata` or `Scenario::coded`.
 type Kind = fn(u64) -> Scenario;
 
 fn env_number(key: &str) -> Option<u64> {
@@ -34,6 +38,7 @@ fn describe(scenario: &Scenario, report: &Report) -> String {
     let test = match scenario {
         Scenario { is_light: true, .. } => "overlapping_damage",
         Scenario { has_bad_metadata: true, .. } => "bad_metadata",
+        Scenario { coding: Some(_), .. } => "coded_histories",
         _ => "every_seed",
     };
     let replay = format!("BRICKFS_SIM_SEED={} cargo test -p brickfs-sim {test} -- --nocapture", scenario.seed);
@@ -92,6 +97,15 @@ fn bad_metadata_never_hides_a_name() {
     check_seeds(Scenario::bad_metadata, LIGHT_SEEDS, &[BadMetadata, Failover, Heal, PowerLoss, Replacement]);
 }
 
+#[test]
+fn coded_histories_keep_their_data_and_leave_no_garbage() {
+    use Event::{CodingOff, FragmentCollected, FragmentDestroyed, NodeLost, RowCoded, RowDecoded, RowThawed};
+    use Event::{Failover, Heal, KillAtStoreCall, Partition, PowerLoss};
+    let coding = [RowCoded, RowThawed, RowDecoded, FragmentCollected, FragmentDestroyed, NodeLost, CodingOff];
+    let faults = [Failover, Heal, KillAtStoreCall, Partition, PowerLoss];
+    check_seeds(Scenario::coded, CODED_SEEDS, &[&coding[..], &faults].concat());
+}
+
 /// Requires that the seeds pass, and that each of the events occurs in some of them.
 fn check_seeds(kind: Kind, usual_count: u64, events: &[Event]) {
     if let Some(seed) = env_number("BRICKFS_SIM_SEED") {
@@ -118,7 +132,8 @@ fn check_seeds(kind: Kind, usual_count: u64, events: &[Event]) {
 #[test]
 fn a_seed_always_gives_the_same_history() {
     for seed in 0..env_number("BRICKFS_SIM_REPLAYS").unwrap_or(4) {
-        for scenario in [Scenario::of(seed), Scenario::light(seed), Scenario::bad_metadata(seed)] {
+        for scenario in [Scenario::of(seed), Scenario::light(seed), Scenario::bad_metadata(seed), Scenario::coded(seed)]
+        {
             assert_eq!(run(scenario.clone()), run(scenario.clone()), "{scenario:?}");
         }
     }
@@ -265,4 +280,15 @@ fn a_set_that_resumes_during_the_cut_of_a_snapshot_is_found() {
 fn a_listing_that_omits_unreadable_names_is_found() {
     let run_with_bug = |scenario| Mistake::ListingOmitsUnreadable.during(|| run(scenario));
     assert_shown(Scenario::bad_metadata, 4, 0..SEARCHED_SEEDS, run_with_bug, NAME_IS_MISSING);
+}
+
+#[test]
+fn mistakes_in_coding_are_found_by_random_histories_too() {
+    for (mistake, known, symptom) in [
+        (Mistake::MapsChangedSegment, 9, WRONG_DATA),
+        (Mistake::IgnoresOvertakingPunch, 5, WRONG_DATA),
+        (Mistake::CodingChangesTimes, 0, IDLE_FILE_CHANGES),
+    ] {
+        assert_shown(Scenario::coded, known, 0..SEARCHED_SEEDS, |it| mistake.during(|| run(it)), symptom);
+    }
 }

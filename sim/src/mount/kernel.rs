@@ -243,6 +243,19 @@ impl Mount {
         Ok(page.slice(..page.len().min(size as usize)))
     }
 
+    /// Reads any range, and leaves the cached page alone.
+    pub async fn read_at(&self, file: File, offset: u64, size: u32) -> Result<Bytes, Errno> {
+        self.request("read", async move |fs| fs.read_uncached(PROGRAM, file.id(), (offset, size)).await).await
+    }
+
+    pub async fn punch(&self, file: File, offset: u64, length: u64) -> Result<(), Errno> {
+        let mode = libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE;
+        let punch = async move |fs: Arc<Fs>| fs.fallocate(PROGRAM, file.id(), (offset, length), mode).await;
+        let punched = self.request("fallocate", punch).await;
+        self.kernel.caches.drop_page(file.ino);
+        punched
+    }
+
     pub async fn write(&self, file: File, offset: u64, data: &[u8]) -> Result<(), Errno> {
         let ((ino, handle), data, is_append) = (file.id(), Bytes::copy_from_slice(data), file.opened.file.append);
         let write =

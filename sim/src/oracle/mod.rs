@@ -3,6 +3,7 @@
 pub(super) mod answers;
 pub mod bricks;
 pub(super) mod checksums;
+pub(super) mod coding;
 pub(super) mod damage;
 pub(super) mod quotas;
 pub(super) mod snapshots;
@@ -56,6 +57,9 @@ pub(super) fn unrest(cluster: &Cluster) -> Option<String> {
         checksums::unrest(cluster).or_else(|| quotas::unrest(cluster)).or_else(|| snapshots::unrest(cluster))
     {
         return Some(missing);
+    }
+    if let Some(reason) = coding::unrest(cluster) {
+        return Some(reason);
     }
     (!map.awaited_sets().is_empty()).then(|| format!("the resizing is not finished: {:?}", map.awaited_sets()))
 }

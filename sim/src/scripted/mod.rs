@@ -3,6 +3,9 @@
 mod backup_reads;
 mod change_counters;
 mod checksums;
+mod coding;
+mod coding_crashes;
+mod coding_limits;
 mod common_outages;
 mod comparisons;
 mod crashes;

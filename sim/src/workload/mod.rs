@@ -13,10 +13,12 @@
 //! | `cached` | read and change data and names through caching mounts | no mount is stale beyond its timeout |
 //! | `journal` | write, create and sync through those mounts | a sync or a close succeeds only with its data |
 //! | `listings` | list a tree whose metadata disks lose | a listing is complete or fails; no name looks deleted |
+//! | `coded` | change, read and delete files while their rows are coded | coding changes no contents, holes or times |
 //! | `unpacker` | build and remove trees with `-o writeback` | queued changes are seen, synced, and harm nobody |
 
 mod appends;
 mod cached;
+pub mod coded;
 mod file;
 mod floor;
 mod journal;
@@ -44,7 +46,7 @@ use brickfs_common::ids::Gfid;
 use cached::Watchers;
 use futures::FutureExt as _;
 use futures::StreamExt as _;
-use futures::future::{LocalBoxFuture, join, select};
+use futures::future::{LocalBoxFuture, OptionFuture, join, select};
 use futures::stream::FuturesUnordered;
 use journal::Journal;
 use old_trees::Pruner;
@@ -76,7 +78,8 @@ pub struct Workload<'a> {
     renamer: Renamer<'a>,
     creator: Creator<'a>,
     pruner: Pruner<'a>,
-    rot: Rot<'a>,
+    /// `None` on an erasure-coded volume, where the oracle would take a coded page for a destroyed one.
+    rot: Option<Rot<'a>>,
     shared_names: SharedNames<'a>,
     tenants: Tenants<'a>,
     pub sequence: Sequence<'a>,
@@ -110,7 +113,10 @@ impl<'a> Workload<'a> {
                     Journal::set_up(cluster, client, root, "journal0").await?,
                     Journal::set_up(cluster, client, root, "journal1").await?,
                 ],
-                rot: Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?, 0).await?,
+                rot: match cluster.scenario.coding {
+                    None => Some(Rot::set_up(cluster, client, create(outer, "rotting", NEW_FILE).await?, 0).await?),
+                    Some(_) => None,
+                },
                 tenants: Tenants::set_up(cluster, client, root).await?,
                 sequence: Sequence::set_up(cluster, client, root).await?,
                 unpacker: Unpacker::set_up(cluster, client, root).await?,
@@ -135,7 +141,7 @@ impl<'a> Workload<'a> {
             self.repeat(end, || self.appends.append(other)),
             self.repeat(end, || self.renamer.rename(other)),
             self.repeat(end, || self.creator.create(one)),
-            self.rot.run([one, other], end, 1_500).boxed_local(),
+            OptionFuture::from(self.rot.as_ref().map(|it| it.run([one, other], end, 1_500))).map(drop).boxed_local(),
             self.repeat(end, || self.pruner.prune(other)),
             self.repeat(end, || self.shared_names.change(one)),
             self.repeat(end, || self.shared_names.change(other)),
@@ -191,7 +197,8 @@ impl<'a> Workload<'a> {
 
     /// Has the damage found and repaired that no read has met, once the faults are over.
     pub async fn scrub(&self) {
-        self.rot.scrub(&self.clients[0]).await.unwrap_or_else(|finding| self.cluster.fail(finding));
+        let Some(rot) = &self.rot else { return };
+        rot.scrub(&self.clients[0]).await.unwrap_or_else(|finding| self.cluster.fail(finding));
     }
 
     /// Reads everything back, once the volume is at rest.
@@ -202,7 +209,7 @@ impl<'a> Workload<'a> {
             self.registers[1].read_all(client).await,
             self.appends.check(client).await,
             self.creator.check(client).await,
-            self.rot.check(client).await,
+            OptionFuture::from(self.rot.as_ref().map(|it| it.check(client))).await.unwrap_or(Ok(())),
             self.journals[0].check(client).await,
             self.journals[1].check(client).await,
         ];
@@ -212,7 +219,8 @@ impl<'a> Workload<'a> {
     /// Checks a restored volume, and removes the file that may have pages without a good replica.
     pub async fn check_restored(&self) {
         let client = &self.clients[0];
-        self.rot.check_restored(client).await.unwrap_or_else(|finding| self.cluster.fail(finding));
+        let rot = self.rot.as_ref().expect("an erasure-coded volume has no snapshots");
+        rot.check_restored(client).await.unwrap_or_else(|finding| self.cluster.fail(finding));
         let removed = client.call(unlink((self.outer, "rotting"))).await.map(drop);
         let removed = removed.map_err(|errno| format!("the restored volume cannot be changed: {errno}"));
         removed.and(self.sequence.check_restored(client).await).unwrap_or_else(|finding| self.cluster.fail(finding));
