@@ -268,7 +268,7 @@ pub fn checksums(value: &str) -> Command {
     Command::SetOption { name: VOLUME_NAME.into(), key: "checksums".into(), value: value.into() }
 }
 
-fn option(key: &str, value: &str) -> Command {
+pub fn option(key: &str, value: &str) -> Command {
     Command::SetOption { name: VOLUME_NAME.into(), key: key.into(), value: value.into() }
 }
 

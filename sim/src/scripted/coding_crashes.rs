@@ -3,7 +3,9 @@
 use super::coding::{Sample, coded_volume};
 use super::support::*;
 use crate::cluster::Event;
+use crate::manager;
 use crate::oracle::coding::unrest;
+use brickfs_volume::coding::Ask;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Crash {
@@ -81,6 +83,36 @@ fn thawing_survives_a_crash_at_every_store_call() {
         sample.check();
         has_crashed
     });
+}
+
+#[test]
+fn a_write_back_that_is_interrupted_and_never_repeated_leaves_no_zeros_on_the_backups() {
+    let crashes = sample_calls(1, |calls| {
+        play(coded_volume("2+1"), |stage| {
+            let sample = Sample::coded(stage);
+            // The restarted primary has to learn that coding is on again before it would thaw the rows.
+            stage.command(manager::option("coding-idle", "3000ms"));
+            stage.command(manager::coding(None));
+            let read = stage.hold(|it| {
+                matches!(it.body, Body::PeerReply(PeerCall::Fragment(call), _) if matches!(call.ask, Ask::Read(..)))
+            });
+            stage.until(|| stage.hits(read) > 0);
+            stage.crash_after(0, calls);
+            stage.release(read);
+            let is_thawed = || stage.cluster.counted(Event::RowThawed) > 0;
+            stage.until(|| !stage.is_up(0) || is_thawed());
+            let has_crashed = !stage.is_up(0);
+            if !has_crashed {
+                stage.cancel_crash(0);
+            }
+            stage.command(manager::coding(Some(stage.cluster.scenario.geometry())));
+            stage.boot(0);
+            stage.until(|| sample.is_coded());
+            sample.check();
+            has_crashed
+        })
+    });
+    assert!(crashes > 2, "only {crashes} attempts have crashed");
 }
 
 #[test]

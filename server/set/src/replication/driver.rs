@@ -221,12 +221,20 @@ fn resend_interrupted_write(state: &mut impl ShardState, set: SetId) {
     let replica = state.replica(set).filter(|replica| replica.leads);
     let Some((gfid, offset, length)) = replica.and_then(|replica| replica.interrupted_write) else { return };
     let (now, Some(engine)) = (state.now(), state.brick(set)) else { return };
-    for (offset, data) in readable_parts(engine, gfid, offset..offset + u64::from(length)) {
+    let ranges = without_coded_holes(engine, gfid, offset..offset + u64::from(length));
+    for (offset, data) in Vec::from_iter(ranges.into_iter().flat_map(|range| readable_parts(engine, gfid, range))) {
         if let Err(error) = engine.replicate_written(now, Write { gfid, offset, data: &data, is_append: false }) {
             return tracing::debug!(%set, "cannot yet resend the write that was in progress when brickd died: {error}");
         }
     }
     engine.replica_mut().into_iter().for_each(|replica| replica.interrupted_write = None);
+}
+
+/// The holes of coded rows would arrive as zeros, which the backups would store for good.
+fn without_coded_holes(engine: &mut SetEngine, gfid: Gfid, range: Range<u64>) -> Vec<Range<u64>> {
+    let is_coded = engine.store.row_map(&gfid).is_ok_and(|map| map.is_some_and(|map| map.overlaps(range.clone())));
+    // Sending too much costs only space.
+    is_coded.then(|| engine.store.written_ranges(&gfid, range.clone()).ok()).flatten().unwrap_or_else(|| vec![range])
 }
 
 /// The data of a range without its damaged pieces, which a repair makes equal to the backups' instead.
