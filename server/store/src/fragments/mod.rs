@@ -169,6 +169,8 @@ impl Unsealed<'_> {
             }
         }
         self.file.write_all_at(stored, 0)?;
+        // XFS allocates ahead of a growing file, and would keep those blocks for minutes. A truncation frees them.
+        fs::ftruncate(&self.file, offset_of(header.geometry, header.rows.len())).map_err(errno)?;
         sync(&self.file)
     }
 }
