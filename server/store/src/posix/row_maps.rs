@@ -142,8 +142,14 @@ pub(super) fn count_blocks(store: &mut PosixStore, meta: &Meta, stat: &mut fs::S
         Err(_) => stat.st_size as u64,
     };
     // Rows count twice between their mapping and their punching, and a truncation leaves some in the map.
-    let dense = (stat.st_size as u64).next_multiple_of(store.block_bytes.max(512)) / 512;
-    stat.st_blocks = stat.st_blocks.max(dense.min(stat.st_blocks as u64 + coded / 512) as i64);
+    let dense = (stat.st_size as u64).next_multiple_of(store.block_bytes.max(512));
+    let mut counted = stat.st_blocks as u64 * 512 + coded;
+    if counted > dense {
+        // Space can also be reserved beyond the end. It is left out if that cannot be read, so that `stat` still works.
+        let beyond = tracked::open(store, &meta.gfid).and_then(|file| file.reserved(dense..u64::MAX));
+        counted = counted.min(dense + beyond.map_or(0, |reserved| reserved.bytes()));
+    }
+    stat.st_blocks = stat.st_blocks.max((counted / 512) as i64);
 }
 
 /// lseek(2) in a file with coded rows.
