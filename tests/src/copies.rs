@@ -57,9 +57,19 @@ impl Copies {
             let disk = Some(dir.join(format!("disk-{node}"))).filter(|disk| disk.exists());
             (node, disk.unwrap_or_else(|| dir.clone()).join(format!("brick-{set}-{member}")))
         };
-        let sets: Vec<Vec<_>> = (0..sets).map(|set| (0..replica).map(|number| member(set, number)).collect()).collect();
+        let sets = (0..sets).map(|set| (0..replica).map(|number| member(set, number)).collect()).collect();
+        Copies::start_placed(nodes, dir, sets, flags)
+    }
+
+    /// The same with the node and the path of each set's members given.
+    pub fn start_placed(
+        nodes: Nodes,
+        dir: PathBuf,
+        sets: Vec<Vec<(usize, PathBuf)>>,
+        flags: &[&str],
+    ) -> anyhow::Result<Copies> {
         let bricks: Vec<String> = sets.iter().flatten().map(|(node, path)| brick_on(*node, path)).collect();
-        let count = replica.to_string();
+        let count = sets.first().context("no set")?.len().to_string();
         let mut args = vec!["volume", "create", VOLUME, "--force", "--replica", &count];
         args.extend(flags);
         args.extend(bricks.iter().map(String::as_str));

@@ -5,6 +5,7 @@ mod brick_replacement;
 mod catch_up;
 mod checksums;
 mod client_failures;
+mod coding;
 mod cold_metadata;
 mod conformance;
 mod disk_isolation;
