@@ -95,7 +95,7 @@ struct Args {
     #[arg(long)]
     check_config: bool,
     /// Log level (error, warn, info, debug, trace or off; GlusterFS's WARNING, CRITICAL and NONE work too), or a filter
-    /// such as info,brickfs_server=debug [default: info]
+    /// such as info,brickfs_server=debug [default: info,openraft=off]
     #[arg(long, value_name = "FILTER")]
     log: Option<String>,
 }
