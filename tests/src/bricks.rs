@@ -13,8 +13,23 @@ use std::time::Duration;
 pub const DOT_DIR: &str = ".brickfs";
 /// What stays in it for good. Everything else there is work that is not finished.
 const LASTING: [&str; 17] = [
-    "ballast", "spare", "format", "log", "handles", "claims", "clients", "mounted", "unseen", "run", "index", "past",
-    "history", "ledger", "trail", "outage", "fragments",
+    "ballast",
+    "spare",
+    "format",
+    "log",
+    "handles",
+    "claims",
+    "clients",
+    "mounted",
+    "unseen",
+    "run",
+    "index",
+    "past",
+    "history",
+    "ledger",
+    "trail",
+    "outage",
+    "fragments",
 ];
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 const SHOWN: usize = 10;

@@ -145,7 +145,9 @@ pub type NameReader = Box<dyn FnOnce() -> Result<Vec<Vec<u8>>, Errno> + Send>;
 
 /// The store of one brick without the means to change its contents, which are in `WritableStore`. Lookups take
 /// `&mut self` because they fill caches.
-pub trait BrickStore: FileStore + coded::CodedStore + HealStore + BrickCondition + usage::UsageStore + Send + 'static {
+pub trait BrickStore:
+    FileStore + coded::CodedStore + HealStore + BrickCondition + usage::UsageStore + Send + 'static
+{
     /// The device of the brick's file system: bricks of one device share journal and power loss.
     fn device(&self) -> u64;
     /// Free and total space of that file system.
