@@ -156,6 +156,19 @@ fn a_punch_of_whole_coded_rows_works_on_a_full_volume_and_frees_their_fragments(
 }
 
 #[test]
+fn a_punch_that_is_refused_for_its_last_row_has_changed_nothing() {
+    play(coded_volume("2+1"), |stage| {
+        let sample = three_segments(stage);
+        fill_set(stage, Some(1 << 20));
+        let (object, mode) = (sample.file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE);
+        let punch = Fop::Fallocate { object, mode, offset: 0, length: 5 * ROW as u64 + 1 };
+        assert_eq!(stage.call(punch).err(), Some(Errno::ENOSPC));
+        sample.check();
+        fill_set(stage, None);
+    });
+}
+
+#[test]
 fn a_punch_thaws_only_the_rows_that_it_cuts() {
     play(coded_volume("2+1"), |stage| {
         let mut sample = three_segments(stage);

@@ -131,7 +131,7 @@ impl Attempt<'_> {
             let data = self.read(range.clone()).await?;
             if !have_equal_checksums && !self.replicas_agree(range, Basis::Data).await? {
                 term.with(|engine| self.check_unchanged(engine))?;
-                tracing::warn!(gfid = %key.gfid, "a file is not coded, because its replicas differ: run 'brickctl volume heal'");
+                tracing::warn!(gfid = %key.gfid, "a file is not coded, because its replicas differ: run 'brickctl volume heal VOLUME full'");
                 return Err(DAMAGED.into());
             }
             let encoded = term.volume.blocking(move || encode(geometry, &data)).await.map_err(|_| Stop::UNAVAILABLE)?;

@@ -107,8 +107,8 @@ fn plan(engine: &mut SetEngine, gfid: Gfid, wanted: &Range<u64>) -> Result<Optio
     }))
 }
 
-/// Thaws the first of the wanted rows, and returns the range that they span. The caller holds the file's token, so that no
-/// row is punched between its write and its unmapping.
+/// Thaws the first of the wanted rows, and returns the range that they span. The caller holds the file's token, so that the
+/// coder punches no row between its write and its unmapping.
 async fn batch(term: &Term, gfid: Gfid, wanted: &Wanted) -> Result<Option<Range<u64>>, Stop> {
     let Some(plan) = term.with(|engine| Ok(plan(engine, gfid, &wanted.range)?))? else { return Ok(None) };
     let geometry = plan.geometry;

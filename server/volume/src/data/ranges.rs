@@ -59,10 +59,14 @@ pub fn fallocate(
     // The whole range is checked first, so that a refused request has changed nothing. A punch of coded rows is refused only
     // for the rows at its ends.
     let map = state.set(object.home)?.store().row_map(&object.gfid)?.filter(|_| allocation == Allocation::Punch);
-    if map.is_none() {
-        let (time, whole) = (state.now(), Step::Fallocate { gfid: object.gfid.0, mode, offset, length });
-        state.set(object.home)?.check_change(&Change::preparing(ask.asker, time, vec![whole]))?;
-    }
+    let (time, mut whole) = (state.now(), vec![Step::Fallocate { gfid: object.gfid.0, mode, offset, length }]);
+    whole.extend(map.is_some().then_some(Step::Rows {
+        gfid: object.gfid.0,
+        mtime: time,
+        capability: None,
+        page: None,
+    }));
+    state.set(object.home)?.check_change(&Change::preparing(ask.asker, time, whole))?;
     if ask.uid != 0 {
         file_io::kill_priv(state, object, ask.asker)?;
     }
