@@ -4,7 +4,7 @@ use brickfs_common::ids::Gfid;
 use brickfs_store::limit::Limit;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -13,6 +13,39 @@ const ENTRIES_MAX: Limit<usize> = Limit { real: 65_536, small: 16 };
 
 /// A file, and the number of a segment in it.
 pub type SegmentRef = (Gfid, u32);
+
+/// The agenda of a running coder, which owns it. The set only adds to it. Its lock is taken after the volume's, or alone.
+#[derive(Default)]
+pub struct OwnAgenda(Arc<Mutex<Agenda>>);
+
+impl OwnAgenda {
+    /// Runs `work` under the agenda's lock.
+    pub fn with<T>(&self, work: impl FnOnce(&mut Agenda) -> T) -> T {
+        work(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    pub(super) fn inbox(&self) -> Inbox {
+        Inbox(Arc::downgrade(&self.0))
+    }
+}
+
+/// The set's way to that agenda. It leads nowhere once the coder has ended, and the next one begins with a walk and a sweep.
+#[derive(Default)]
+pub(super) struct Inbox(Weak<Mutex<Agenda>>);
+
+impl Inbox {
+    pub(super) fn with<T>(&self, work: impl FnOnce(&mut Agenda) -> T) -> Option<T> {
+        self.0.upgrade().map(|agenda| OwnAgenda(agenda).with(work))
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.0.strong_count() > 0
+    }
+
+    pub(super) fn leads_to(&self, agenda: &OwnAgenda) -> bool {
+        self.0.ptr_eq(&Arc::downgrade(&agenda.0))
+    }
+}
 
 /// See the module.
 #[derive(Default)]
@@ -26,7 +59,6 @@ pub struct Agenda {
     has_dropped_segments: bool,
     has_dropped_garbage: bool,
     expects_garbage: bool,
-    worker: Weak<()>,
     is_resting: bool,
 }
 
@@ -109,29 +141,15 @@ impl Agenda {
         (std::mem::take(&mut self.has_dropped_segments), std::mem::take(&mut self.has_dropped_garbage))
     }
 
-    /// Admits a coder, unless one is running. It starts with an empty agenda, and keeps the token until it ends.
-    pub fn start_worker(&mut self) -> Option<Arc<()>> {
-        (self.worker.strong_count() == 0).then(|| {
-            let token = Arc::new(());
-            *self = Agenda { worker: Arc::downgrade(&token), ..Agenda::default() };
-            token
-        })
-    }
-
-    /// Whether this is the running coder's token.
-    pub fn is_worker(&self, token: &Arc<()>) -> bool {
-        self.worker.ptr_eq(&Arc::downgrade(token))
-    }
-
     /// Notes whether the coder has ended its walk and its sweep, and is between steps.
     pub fn set_resting(&mut self, is_resting: bool) {
         self.is_resting = is_resting;
     }
 
-    /// Whether a coder runs, and has nothing to do until something changes.
+    /// Whether the coder has nothing to do until something changes.
     pub fn is_idle(&self) -> bool {
         let has_work = self.has_dropped_segments || self.has_dropped_garbage || !self.changed.is_empty();
-        self.worker.strong_count() > 0 && self.is_resting && !has_work && self.garbage.is_empty()
+        self.is_resting && !has_work && self.garbage.is_empty()
     }
 }
 

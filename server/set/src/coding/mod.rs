@@ -4,7 +4,8 @@
 mod agenda;
 mod thaws;
 
-pub use agenda::{Agenda, SegmentRef};
+use agenda::Inbox;
+pub use agenda::{Agenda, OwnAgenda, SegmentRef};
 pub use thaws::{Thaws, Wanted};
 
 use crate::SetEngine;
@@ -20,37 +21,91 @@ use brickfs_records::meta::HAS_ROW_MAP;
 use brickfs_replication::key::{Key, TO_END};
 use brickfs_store::files::Allocation;
 use std::ops::Range;
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// A set's state of coding.
 #[derive(Default)]
 pub struct State {
-    /// The volume's settings, if it has any. The rule for coded rows does not depend on them.
-    pub settings: Option<Coding>,
-    /// The work that waits.
-    pub agenda: Agenda,
-    /// The rows that requests wait for.
-    pub thaws: Thaws,
+    /// The rule for coded rows does not depend on them.
+    settings: Option<Coding>,
+    inbox: Inbox,
+    thaws: Thaws,
     /// The segment that is being coded, as long as nothing has changed it.
     unchanged: Option<(Gfid, Range<u64>)>,
 }
 
 impl State {
-    /// Begins to watch a range of a file for changes, instead of the previous one.
-    pub fn watch(&mut self, gfid: Gfid, range: Range<u64>) {
-        self.unchanged = Some((gfid, range));
+    /// The volume's settings, if it has any.
+    pub fn settings(&self) -> Option<Coding> {
+        self.settings
+    }
+
+    /// The rows that requests wait for.
+    pub fn thaws(&self) -> &Thaws {
+        &self.thaws
     }
 
     /// Whether this range is watched, and has not changed.
     pub fn is_unchanged(&self, gfid: Gfid, range: Range<u64>) -> bool {
         self.unchanged == Some((gfid, range))
     }
+
+    /// Whether the set reports to this agenda. A brick that has been reopened does not.
+    pub fn reports_to(&self, agenda: &OwnAgenda) -> bool {
+        self.inbox.leads_to(agenda)
+    }
+
+    /// Whether a coder runs, and there is nothing to code, thaw or collect.
+    pub fn is_idle(&self) -> bool {
+        self.inbox.with(|agenda| agenda.is_idle()) == Some(true) && self.thaws.is_idle()
+    }
+
+    /// Tells the coder that a file may have fragments which it no longer needs.
+    pub fn note_garbage(&self, gfid: Gfid) {
+        self.inbox.with(|agenda| agenda.note_garbage(gfid));
+    }
+
+    /// Tells the coder that there may be garbage later.
+    pub fn expect_garbage(&self) {
+        self.inbox.with(Agenda::expect_garbage);
+    }
 }
 
 impl SetEngine {
     /// The state of coding.
-    pub fn coding(&mut self) -> &mut State {
-        &mut self.coding
+    pub fn coding(&self) -> &State {
+        &self.coding
+    }
+
+    /// Takes over the volume's settings.
+    pub fn configure_coding(&mut self, settings: Coding) {
+        self.coding.settings = Some(settings);
+    }
+
+    /// Admits a coder with an empty agenda, unless one is running.
+    pub fn start_coder(&mut self) -> Option<OwnAgenda> {
+        (!self.coding.inbox.is_open()).then(OwnAgenda::default).inspect(|agenda| self.coding.inbox = agenda.inbox())
+    }
+
+    /// Begins to watch a range of a file for changes, instead of the previous one.
+    pub fn watch_for_coder(&mut self, gfid: Gfid, range: Range<u64>) {
+        self.coding.unchanged = Some((gfid, range));
+    }
+
+    /// See `Thaws::begin`.
+    pub fn begin_thaw(&mut self, gfid: Gfid) -> Option<Arc<()>> {
+        self.coding.thaws.begin(gfid)
+    }
+
+    /// See `Thaws::begin_next`.
+    pub fn begin_wanted_thaw(&mut self) -> Option<(Gfid, Wanted, Arc<()>)> {
+        self.coding.thaws.begin_next()
+    }
+
+    /// See `Thaws::end`.
+    pub fn end_thaw(&mut self, gfid: Gfid, rows: Wanted, error: Option<Errno>) {
+        self.coding.thaws.end(gfid, rows, error, Instant::now());
     }
 }
 
@@ -105,7 +160,7 @@ impl Rule for CodedRows {
         let Some(Coding { geometry, .. }) = set.coding.settings else { return };
         if let [.., Step::Rows { gfid, page: Some(_), .. }] = *change.steps() {
             // The new page may have dropped the last reference to a fragment.
-            set.coding.agenda.note_garbage(Gfid(gfid));
+            set.coding.note_garbage(Gfid(gfid));
         }
         if change.author().is_none() && matches!(change.steps(), [Step::Fallocate { .. }, Step::Rows { .. }]) {
             return;
@@ -116,13 +171,13 @@ impl Rule for CodedRows {
             if end == TO_END {
                 // It is a truncation or a deletion. If the record cannot be read, the next sweep finds the fragments.
                 if set.store.meta(&gfid).is_ok_and(|meta| meta.flags & HAS_ROW_MAP != 0) {
-                    set.coding.agenda.note_garbage(gfid);
+                    set.coding.note_garbage(gfid);
                 }
                 continue;
             }
             let number = |offset: u64| (offset / geometry.segment_bytes()).min(SEGMENTS_MAX.into()) as u32;
             for segment in number(start)..SEGMENTS_MAX.min(number(end - 1) + 1) {
-                set.coding.agenda.note_change((gfid, segment), Instant::now());
+                set.coding.inbox.with(|agenda| agenda.note_change((gfid, segment), Instant::now()));
             }
         }
     }

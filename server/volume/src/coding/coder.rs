@@ -100,14 +100,14 @@ pub async fn code(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -
         if entry(engine, gfid, number)?.is_some_and(|segment| segment.rows != survey.coded) {
             return Err(Stop::UNAVAILABLE);
         }
-        engine.coding().watch(gfid, whole(geometry, number));
+        engine.watch_for_coder(gfid, whole(geometry, number));
         Some(survey.plain.union(survey.coded)).filter(|rows| !rows.is_empty()).ok_or(Stop::UNAVAILABLE)
     })?;
     let key = FragmentKey { set: term.set, gfid, segment: number, id: FragmentId(term.volume.world().random_id()) };
     let attempt = Attempt { term, geometry, group, key };
     let result = attempt.run(rows).await;
     if result.is_err() {
-        term.volume.lock().brick(term.set).into_iter().for_each(|engine| engine.coding().agenda.note_garbage(gfid));
+        term.volume.lock().brick(term.set).into_iter().for_each(|engine| engine.coding().note_garbage(gfid));
     }
     result
 }
@@ -222,6 +222,6 @@ pub async fn punch(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) 
 /// A row that leaves the map never returns to the same fragments, so one that is still mapped has been since the sync.
 fn check_punch(engine: &mut SetEngine, gfid: Gfid, number: u32, punched: Segment) -> Result<(), Stop> {
     let is_mapped = |it: Segment| it.id == punched.id && punched.rows.without(it.rows).is_empty();
-    let may_punch = entry(engine, gfid, number)?.is_some_and(is_mapped) && !engine.coding().thaws.is_running(&gfid);
+    let may_punch = entry(engine, gfid, number)?.is_some_and(is_mapped) && !engine.coding().thaws().is_running(&gfid);
     may_punch.then_some(()).ok_or(Stop::UNAVAILABLE)
 }

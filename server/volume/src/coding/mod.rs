@@ -37,7 +37,7 @@ use crate::Volume;
 pub fn tick(volume: &Volume) {
     let Some(settings) = volume.world().volume_state().and_then(|it| it.coding) else { return };
     let state = &mut *volume.lock();
-    state.bricks().for_each(|engine| engine.coding().settings = Some(settings));
+    state.bricks().for_each(|engine| engine.configure_coding(settings));
     for set in Vec::from_iter(state.open_sets().map(|engine| engine.id())) {
         worker::start(volume, state, set);
         start_thaws(volume, state, set);
@@ -47,8 +47,5 @@ pub fn tick(volume: &Volume) {
 /// Whether the sets that are led here have nothing to code, thaw or collect.
 pub fn is_idle(volume: &Volume) -> bool {
     let Some(settings) = volume.world().volume_state().and_then(|it| it.coding) else { return true };
-    volume.lock().open_sets().all(|engine| {
-        let coding = engine.coding();
-        coding.settings == Some(settings) && coding.agenda.is_idle() && coding.thaws.is_idle()
-    })
+    volume.lock().open_sets().all(|engine| engine.coding().settings() == Some(settings) && engine.coding().is_idle())
 }

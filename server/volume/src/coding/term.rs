@@ -68,7 +68,7 @@ impl Term {
 
     /// Asks for a late sweep. The term may have ended, since the worker outlasts epochs.
     pub fn expect_garbage(&self) {
-        self.volume.lock().brick(self.set).into_iter().for_each(|engine| engine.coding().agenda.expect_garbage());
+        self.volume.lock().brick(self.set).into_iter().for_each(|engine| engine.coding().expect_garbage());
     }
 
     /// A file of the set.

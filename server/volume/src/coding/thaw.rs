@@ -15,7 +15,7 @@ use brickfs_store::sim::mistakes::Mistake;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// Most data, and most segments, for one sync.
 const BATCH_BYTES: u64 = 16 << 20;
@@ -27,17 +27,17 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Starts the thaws that parked requests wait for.
 pub fn start_thaws(volume: &Volume, state: &mut State, set: SetId) {
-    if state.brick(set).is_none_or(|engine| engine.coding().thaws.is_idle()) {
+    if state.brick(set).is_none_or(|engine| engine.coding().thaws().is_idle()) {
         return;
     }
     let Ok(term) = Term::now(volume, state, set) else { return };
-    while let Some((gfid, wanted, token)) = state.brick(set).and_then(|engine| engine.coding().thaws.begin_next()) {
+    while let Some((gfid, wanted, token)) = state.brick(set).and_then(SetEngine::begin_wanted_thaw) {
         volume.world().spawn(Box::pin(for_request(term.clone(), gfid, wanted, token)));
     }
 }
 
 async fn for_request(term: Term, gfid: Gfid, wanted: Wanted, token: Arc<()>) {
-    let ahead = term.with(|engine| Ok(engine.coding().thaws.ahead(gfid, &wanted.range)));
+    let ahead = term.with(|engine| Ok(engine.coding().thaws().ahead(gfid, &wanted.range)));
     let mut thawed = None;
     if let Ok(Some(range)) = ahead
         && !wanted.may_use_reserve
@@ -58,7 +58,7 @@ async fn for_request(term: Term, gfid: Gfid, wanted: Wanted, token: Arc<()>) {
         }
     };
     if let (Some(range), Some(engine)) = (range, term.volume.lock().brick(term.set)) {
-        engine.coding().thaws.end(gfid, Wanted { range, ..wanted }, error, Instant::now());
+        engine.end_thaw(gfid, Wanted { range, ..wanted }, error);
     }
     release(&term, token);
 }
@@ -75,7 +75,7 @@ fn release(term: &Term, token: Arc<()>) {
 pub async fn thaw_all(term: &Term, gfid: Gfid, range: Range<u64>) -> Result<(), Stop> {
     let mut wanted = Wanted { range, may_use_reserve: false };
     while term.with(|engine| Ok(engine.store().row_map(&gfid)?.is_some_and(|it| it.overlaps(wanted.range.clone()))))? {
-        let token = term.with(|engine| engine.coding().thaws.begin(gfid).ok_or(Stop::UNAVAILABLE))?;
+        let token = term.with(|engine| engine.begin_thaw(gfid).ok_or(Stop::UNAVAILABLE))?;
         let thawed = batch(term, gfid, &wanted).await;
         release(term, token);
         wanted.range.start = thawed?.map_or(wanted.range.end, |thawed| thawed.end);

@@ -14,13 +14,12 @@ use brickfs_common::attr::Kind;
 use brickfs_common::coding::{Coding, Geometry};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_set::coding::{Agenda, SegmentRef};
+use brickfs_set::coding::{Agenda, OwnAgenda, SegmentRef};
 use brickfs_set::replication::shard::Shard as _;
 use brickfs_set::{SetEngine, Stop};
 use brickfs_store::limit::Limit;
 use brickfs_store::walker::{Area, Found, Walker};
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -41,13 +40,13 @@ const WALK_FILES: usize = 128;
 /// Starts the worker of a set that is led here, unless it is running.
 pub fn start(volume: &Volume, state: &mut State, set: SetId) {
     let Some(engine) = state.brick(set) else { return };
-    let (Some(since), Some(settings)) = (engine.primary_since(), engine.coding().settings) else { return };
-    let Some(token) = engine.coding().agenda.start_worker() else { return };
+    let (Some(since), Some(settings)) = (engine.primary_since(), engine.coding().settings()) else { return };
+    let Some(agenda) = engine.start_coder() else { return };
     let now = Instant::now();
     let worker = Worker {
         volume: volume.for_background(),
         set,
-        token,
+        agenda,
         since,
         settings,
         walk: Pass::due(now),
@@ -101,7 +100,8 @@ struct Walk {
 struct Worker {
     volume: Volume,
     set: SetId,
-    token: Arc<()>,
+    /// It outlasts epochs, but not a reopening of the brick.
+    agenda: OwnAgenda,
     /// The epoch in which this brick became the primary.
     since: u64,
     settings: Coding,
@@ -124,29 +124,23 @@ impl Worker {
                 Err(_) => false,
             };
             let is_resting = !has_more && self.walk.is_done() && self.sweep.is_done();
-            self.agenda(|agenda| agenda.set_resting(is_resting));
+            self.agenda.with(|agenda| agenda.set_resting(is_resting));
             if has_more { tokio::task::yield_now().await } else { sleep(REST.get()).await }
         }
     }
 
     /// A change of the settings ends the worker, so that the next one looks at all files again.
     fn is_current(&self) -> bool {
+        self.agenda.with(|agenda| agenda.set_resting(false));
         self.volume.lock().brick(self.set).is_some_and(|engine| {
             let (since, coding) = (engine.primary_since(), engine.coding());
-            coding.agenda.set_resting(false);
-            since == Some(self.since) && coding.settings == Some(self.settings) && coding.agenda.is_worker(&self.token)
+            since == Some(self.since) && coding.settings() == Some(self.settings) && coding.reports_to(&self.agenda)
         })
-    }
-
-    /// The agenda outlasts epochs, but not a reopening of the brick.
-    fn agenda<T>(&self, work: impl FnOnce(&mut Agenda) -> T) -> Option<T> {
-        let mut state = self.volume.lock();
-        Some(&mut state.brick(self.set)?.coding().agenda).filter(|agenda| agenda.is_worker(&self.token)).map(work)
     }
 
     /// One step of each kind of work, so that none starves the others. Returns whether any has got further.
     async fn round(&mut self, term: &Term) -> bool {
-        let (has_dropped_segments, has_dropped_garbage) = self.agenda(Agenda::take_overflows).unwrap_or_default();
+        let (has_dropped_segments, has_dropped_garbage) = self.agenda.with(Agenda::take_overflows);
         if has_dropped_segments {
             self.walk.repeat_soon();
         }
@@ -172,7 +166,7 @@ impl Worker {
         let (map, now) = (self.volume.lock().map.clone(), Instant::now());
         let group = self.settings.geometry.group(&map, self.set);
         let epochs = group.into_iter().flatten().map(|(set, _)| set.epoch).sum();
-        let is_expected = self.agenda(Agenda::take_expected_garbage) == Some(true);
+        let is_expected = self.agenda.with(Agenda::take_expected_garbage);
         if std::mem::replace(&mut self.group_epochs, epochs) != epochs || is_expected {
             self.late_sweep_at = Some(now + LATE.get());
         }
@@ -183,7 +177,7 @@ impl Worker {
 
     async fn collect(&mut self, term: &Term) -> Result<bool, Stop> {
         let is_due = self.collect_at <= Instant::now();
-        let files = self.agenda(|agenda| agenda.take_garbage(if is_due { KEYS_MAX } else { 0 })).unwrap_or_default();
+        let files = self.agenda.with(|agenda| agenda.take_garbage(if is_due { KEYS_MAX } else { 0 }));
         if files.is_empty() {
             return Ok(false);
         }
@@ -197,14 +191,14 @@ impl Worker {
         match collected {
             Ok(true) => {}
             Ok(false) => self.sweep.repeat_soon(),
-            Err(_) => _ = self.agenda(|agenda| files.iter().for_each(|gfid| agenda.note_garbage(*gfid))),
+            Err(_) => self.agenda.with(|agenda| files.iter().for_each(|gfid| agenda.note_garbage(*gfid))),
         }
         collected.map(|_| true)
     }
 
     async fn next_segment(&mut self, term: &Term) -> Result<bool, Stop> {
         let idle = Duration::from_millis(self.settings.idle_ms);
-        let Some((segment, changed)) = self.agenda(|agenda| agenda.take_idle(Instant::now(), idle)).flatten() else {
+        let Some((segment, changed)) = self.agenda.with(|agenda| agenda.take_idle(Instant::now(), idle)) else {
             return Ok(false);
         };
         let recode_at = changed + idle * RECODE_IDLE_TIMES.get();
@@ -213,7 +207,7 @@ impl Worker {
             false => thaw_segment(term, self.settings.geometry, segment).await.map(|()| true),
         };
         let result = result.or_else(|stop| if stop == Errno::ESTALE { Ok(true) } else { Err(stop) });
-        self.agenda(|agenda| match result {
+        self.agenda.with(|agenda| match result {
             Ok(true) => agenda.finish(segment, changed),
             Ok(false) => agenda.postpone(segment, recode_at - idle),
             Err(_) => agenda.postpone(segment, Instant::now()),
@@ -222,8 +216,8 @@ impl Worker {
     }
 
     async fn walk(&mut self, term: &Term) -> Result<bool, Stop> {
-        let (path, has_room) =
-            term.with(|engine| Ok((engine.disk().path().to_owned(), engine.coding().agenda.has_room())))?;
+        let path = term.with(|engine| Ok(engine.disk().path().to_owned()))?;
+        let has_room = self.agenda.with(|agenda| agenda.has_room());
         let begin = || Walk {
             walker: Walker::new(&path, &[Area::Files, Area::Orphans], Walker::START),
             found: VecDeque::new(),
@@ -238,11 +232,11 @@ impl Worker {
             walk = stepped.inspect_err(|_| self.walk.repeat_soon())?;
         }
         let result = term.with(|engine| {
-            while engine.coding().agenda.has_room()
+            while self.agenda.with(|agenda| agenda.has_room())
                 && let Some(Found { gfid, .. }) = walk.found.pop_front()
             {
                 // Scrubs and comparisons report a file that cannot be read, and the next walk tries it again.
-                add_file(engine, self.settings, gfid).ok();
+                self.agenda.with(|agenda| add_file(engine, agenda, self.settings, gfid)).ok();
             }
             Ok(true)
         });
@@ -263,9 +257,9 @@ impl Worker {
 }
 
 /// Puts the segments of a file on the agenda, if it may need any work.
-fn add_file(engine: &mut SetEngine, settings: Coding, gfid: Gfid) -> Result<(), Errno> {
+fn add_file(engine: &mut SetEngine, agenda: &mut Agenda, settings: Coding, gfid: Gfid) -> Result<(), Errno> {
     let (attr, map) = (engine.store().attr(&gfid)?, engine.store().row_map(&gfid)?);
-    let (agenda, now) = (&mut engine.coding().agenda, Instant::now());
+    let now = Instant::now();
     if map.as_ref().is_some_and(|map| map.overlaps(attr.size..u64::MAX)) {
         agenda.note_garbage(gfid);
     }
