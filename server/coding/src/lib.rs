@@ -1,4 +1,4 @@
-//! The erasure code and its formats, without I/O. `docs/internals/coding.md` explains the design.
+//! The erasure code and its formats, without I/O. `docs/internals/coding.md` explains the protocol.
 //!
 //! ```text
 //!   file     ├──────── segment 0 ────────┼──────── segment 1 ────────┼─ tail ─┤

@@ -1,7 +1,7 @@
 //! What a store knows about the coded rows of its files.
 //!
-//! An open file shows a coded row as a hole, which is what heals and repairs have to copy. Whoever reads for a program takes
-//! a `PlainGuard` first.
+//! An open file shows a coded row as a hole, which is what heals and repairs have to copy. A read for a client takes a
+//! `PlainGuard` first.
 
 use brickfs_coding::map::RowMap;
 use brickfs_common::errno::Errno;

@@ -138,7 +138,7 @@ pub(super) fn count_blocks(store: &mut PosixStore, meta: &Meta, stat: &mut fs::S
     let coded = match map_of(store, meta) {
         Ok(None) => return,
         Ok(Some(map)) => map.coded_bytes(),
-        // The file can still be listed and deleted, and whoever reads it gets the error.
+        // The file can still be listed and deleted, and a read of it returns the error.
         Err(_) => stat.st_size as u64,
     };
     // Rows count twice between their mapping and their punching, and a truncation leaves some in the map.
