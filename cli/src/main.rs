@@ -34,7 +34,7 @@ use std::process::ExitCode;
 pub enum Outcome {
     /// All is well.
     Fine,
-    /// Asked with `--check`, and something is not as it should be.
+    /// Asked with `--check`, and something is not as it should be. For `recover`, something that was restored may be wrong.
     Degraded,
     /// A part of the work failed, and the command has said why.
     Failed,
@@ -70,6 +70,7 @@ fn run(args: &Args) -> anyhow::Result<Outcome> {
         Group::Spare(command) => cmd::spare::run(&args.global, command),
         Group::Client(command) => cmd::client::run(&args.global, command),
         Group::Doctor(command) => doctor::run(&args.global, command),
+        Group::Recover(command) => cmd::recover::run(&args.global, command),
         Group::Image(command) => cmd::image::run(&args.global, command),
         Group::Container(command) => cmd::container::run(&args.global, command),
         Group::Csi(command) => cmd::csi::run(&args.global, command),

@@ -13,6 +13,7 @@ mod node;
 mod peer;
 mod playground;
 mod quota;
+mod recover;
 mod resize;
 mod scrub;
 mod snapshot;
@@ -32,6 +33,7 @@ pub use node::{FileSystem, NodeCommand, NodeInit};
 pub use peer::PeerCommand;
 pub use playground::{NODES_MAX, PlaygroundCommand, PlaygroundStart};
 pub use quota::{Quota, QuotaCommand};
+pub use recover::RecoverArgs;
 pub use resize::{AddBrick, Rebalance, RebalanceWord, RemoveBrick, RemoveWord};
 pub use scrub::{Scrub, ScrubWord};
 pub use snapshot::SnapshotCommand;
@@ -121,6 +123,9 @@ pub enum Group {
     Client(ClientCommand),
     /// Check clocks, ports, certificates, versions, disks and the kernel, and show how to fix each finding
     Doctor(DoctorArgs),
+    /// Restore the files of a volume from its bricks, without a cluster
+    #[command(hide = true)]
+    Recover(RecoverArgs),
     /// Manage root file systems for LXC containers, stored once on a volume
     Image(ImageArgs),
     /// Manage LXC containers that are stored on a volume and can run on any host

@@ -19,6 +19,7 @@ pub mod mirror;
 pub mod peer;
 mod probe;
 mod quota;
+pub mod recover;
 pub mod replicas;
 pub mod resize;
 mod rotate_ca;

@@ -40,7 +40,8 @@ const EDGES: &[(&str, &str)] = &[
     ("csi", "common cluster client admin csi-proto"),
     ("gluster-copy", "common packaging"),
     ("mirror", "common cluster client admin"),
-    ("cli", "common cluster host client packaging admin containers csi mirror"),
+    ("recover", "common records coding store set"),
+    ("cli", "common cluster host client packaging admin containers csi mirror recover"),
     // What tests see of the product is its programs and its wire.
     ("tests", "common cluster proto csi-proto"),
     ("test-features", "common client containers volume server"),

@@ -27,10 +27,10 @@ const ID_BYTES: usize = 16;
 
 /// What is noted.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-struct Past {
-    epoch: u64,
-    in_sync: u64,
-    with: BTreeSet<BrickId>,
+pub struct Past {
+    pub epoch: u64,
+    pub in_sync: u64,
+    pub with: BTreeSet<BrickId>,
 }
 
 impl Past {
@@ -62,7 +62,7 @@ impl Past {
         })
     }
 
-    fn read(dot_dir: &Path) -> io::Result<Option<Past>> {
+    pub fn read(dot_dir: &Path) -> io::Result<Option<Past>> {
         match fs::read(dot_dir.join(FILE)) {
             Ok(bytes) => Ok(Past::decode(&bytes)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -10,6 +10,7 @@
 //! | `patches`, `proofs` | the changes of damaged pieces, which a heal applies to a good copy |
 //! | `cloning` | copies checksums to the image of a snapshot, and from there to a restored brick |
 //! | `frozen`, `samples` | verify and repair the files of a sealed image |
+//! | `offline` | verifies the files of a brick that no server has open |
 //! | `unsaved` | completes the ledger in the snapshot of a subvolume |
 //! | `upkeep`, `backlog`, `walk` | checkpoints, and the background work that completes the ledger |
 //! | `ledger` | the open ledger and its recovery |
@@ -33,6 +34,7 @@ mod journal;
 mod ledger;
 mod marks;
 pub(super) mod objects;
+pub mod offline;
 mod patches;
 mod pieces;
 mod proofs;

@@ -25,6 +25,7 @@ mod apply;
 mod attributes;
 pub mod bad_copy;
 mod ballast;
+pub mod bare;
 mod blocks;
 pub mod btrfs_space;
 mod changes;

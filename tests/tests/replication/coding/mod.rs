@@ -5,6 +5,7 @@ mod changes;
 mod damage;
 mod fsx;
 mod full_disks;
+mod recover;
 mod refusals;
 mod six_nodes;
 mod volume;
