@@ -49,7 +49,8 @@ pub fn page_in(name: &[u8]) -> Option<u32> {
 
 type Page = (u8, Geometry, Vec<(u32, Segment)>);
 
-fn segments_of(page: u32) -> Range<u32> {
+/// The numbers of the segments that a page describes.
+pub fn segments_of(page: u32) -> Range<u32> {
     page.saturating_mul(PAGE_SEGMENTS)..page.saturating_add(1).saturating_mul(PAGE_SEGMENTS)
 }
 

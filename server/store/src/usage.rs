@@ -38,7 +38,7 @@ pub struct Measure {
     pub inodes: u64,
     /// The size of a regular file.
     pub size: u64,
-    /// Its allocated bytes.
+    /// Its allocated bytes, plus its coded rows.
     pub allocated: u64,
 }
 

@@ -1,24 +1,28 @@
 //! Keeps the usage ledger of a POSIX brick (`store::usage`): measures objects, and stores the totals in `.brickfs/usage`.
 
 use super::footprints::{self, Tally};
-use super::{PosixStore, copies};
+use super::{PosixStore, copies, row_maps};
+use crate::coded::CodedStore as _;
 use crate::format::DOT_DIR;
 use crate::limit::Limit;
 use crate::usage::{DiskWork, Footprint, Measure, RecountStep, UsageLedger, UsageStore};
 use crate::walker::{Area, Walker};
 use crate::{BrickStore as _, fs};
+use brickfs_coding::map::RowMap;
 use brickfs_common::attr::Kind;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_common::quota::{BLOCK_BYTES, Project, Totals, Usage};
 use brickfs_common::stripes::piece_of;
 use brickfs_records::effect::{Item, Old, Step};
+use brickfs_records::meta::HAS_ROW_MAP;
 use brickfs_records::stripe_record::IS_STRIPED;
 use brickfs_replication::key::Key;
 use rustix::fs::OFlags;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// Changes are settled once there are this many, while their objects are still cached.
 const CHANGED_MAX: usize = 256;
@@ -118,14 +122,31 @@ impl PosixStore {
     /// Call it before a file is repaired. The damage may have changed its blocks, so it is mapped again.
     pub(super) fn expect_repair(&mut self, gfid: &Gfid) {
         self.expect_changes([*gfid]);
-        self.tally(gfid).inspect(|tally| tally.set(Footprint::UNKNOWN));
+        self.forget_footprint(gfid);
+    }
+
+    /// Has a file mapped again, after `expect_changes`.
+    pub(super) fn forget_footprint(&self, gfid: &Gfid) {
+        self.counting.as_ref().and_then(|it| it.tallies.get(gfid)).inspect(|tally| tally.set(Footprint::UNKNOWN));
     }
 
     /// What counts the edits of a file after `expect_changes`. A file outside all quotas needs nothing.
-    pub(super) fn tally(&self, gfid: &Gfid) -> Option<Tally> {
+    pub(super) fn tally(&mut self, gfid: &Gfid) -> Option<Tally> {
         let tally = self.counting.as_ref()?.tallies.get(gfid)?;
         let is_outside = self.metas.peek(gfid).is_some_and(|meta| meta.project == 0);
-        (!is_outside || tally.get() != Footprint::UNKNOWN).then(|| tally.clone())
+        let tally = (!is_outside || tally.get() != Footprint::UNKNOWN).then(|| tally.clone())?;
+        // A file whose coded rows are unknown ends with its estimate.
+        let map = self.coded_rows(gfid).inspect_err(|_| tally.set(Footprint::UNKNOWN)).ok().flatten();
+        Some(tally.with_map(map))
+    }
+
+    /// The row map of a file. Those who use the file report any damage.
+    fn coded_rows(&mut self, gfid: &Gfid) -> Result<Option<Arc<RowMap>>, Errno> {
+        let was_redoing = std::mem::replace(&mut self.is_redoing, true);
+        // An object without a readable record counts nothing.
+        let map = self.meta(gfid).map_or(Ok(None), |meta| row_maps::map_of(self, &meta));
+        self.is_redoing = was_redoing;
+        map
     }
 
     /// Call it before a heal gives a key this state.
@@ -186,11 +207,15 @@ impl PosixStore {
         self.is_redoing = was_redoing;
         let meta = meta.ok().filter(|meta| meta.project != 0 && meta.home == self.set && *gfid != Gfid::ROOT)?;
         let stat = self.stat_raw(gfid, &meta).ok()?;
+        let coded = match meta.flags & HAS_ROW_MAP {
+            0 => 0,
+            _ => self.coded_rows(gfid).map_or(stat.st_size as u64, |map| map.map_or(0, |map| map.coded_bytes())),
+        };
         Some(Measure {
             project: meta.project,
             inodes: u64::from(meta.flags & IS_STRIPED == 0 || piece_of(*gfid) == 0),
             size: if meta.kind == Kind::File { stat.st_size as u64 } else { 0 },
-            allocated: (stat.st_blocks as u64).saturating_mul(512),
+            allocated: (stat.st_blocks as u64).saturating_mul(512).saturating_add(coded),
         })
     }
 
@@ -200,21 +225,24 @@ impl PosixStore {
     }
 
     /// Completes a footprint if that is cheap.
-    fn map_if_small(&self, gfid: &Gfid, measure: Option<Measure>, known: Footprint) -> Footprint {
+    fn map_if_small(&mut self, gfid: &Gfid, measure: Option<Measure>, known: Footprint) -> Footprint {
         let Some(measure) = measure.filter(|it| !known.is_complete() || it.size == 0) else { return known };
         // On XFS, a file with holes can have as many blocks as one without.
         let is_dense =
             measure.allocated >= measure.rounded_size() && (self.speculation.is_none() || measure.size <= BLOCK_BYTES);
         match measure.allocated {
-            _ if is_dense => Footprint::complete(measure.rounded_size()),
+            // `allocated` includes void rows, and counts a coded row twice while it has a plain copy.
+            _ if is_dense && self.coded_rows(gfid) == Ok(None) => Footprint::complete(measure.rounded_size()),
             bytes if bytes <= MAPPED_AT_ONCE_BYTES.get() => self.map_part(gfid, measure, known).unwrap_or(known),
             _ => known,
         }
     }
 
     /// A damaged file keeps its estimate. Those who use it report the damage.
-    fn map_part(&self, gfid: &Gfid, measure: Measure, known: Footprint) -> Result<Footprint, Errno> {
-        let mapped = self.open_object(gfid, OFlags::RDONLY).and_then(|file| footprints::advance(&file, known, false));
+    fn map_part(&mut self, gfid: &Gfid, measure: Measure, known: Footprint) -> Result<Footprint, Errno> {
+        let mapped = self.coded_rows(gfid).and_then(|map| {
+            footprints::advance(&self.open_object(gfid, OFlags::RDONLY)?, map.as_deref(), known, false)
+        });
         match mapped {
             Ok(_) | Err(Errno(libc::EMFILE | libc::ENFILE | libc::ENOMEM | libc::EINTR | libc::EAGAIN)) => mapped,
             Err(_) => Ok(Footprint::complete(measure.estimate().bytes)),
@@ -298,7 +326,8 @@ impl UsageStore for PosixStore {
     fn warm_file(&mut self, gfid: &Gfid) -> Option<DiskWork> {
         let measure = self.measure(gfid);
         let (file, known) = (self.open_object(gfid, OFlags::RDONLY).ok()?, self.footprint(gfid, measure));
-        Some(Box::new(move || _ = footprints::advance(&file, known, true)))
+        let map = self.coded_rows(gfid).ok()?;
+        Some(Box::new(move || _ = footprints::advance(&file, map.as_deref(), known, true)))
     }
 
     fn map_file(&mut self, gfid: &Gfid) -> Result<(), Errno> {
@@ -315,7 +344,8 @@ impl UsageStore for PosixStore {
         if measure.is_some_and(|it| self.footprint(gfid, measure).bytes == it.rounded_size()) {
             return Ok(0);
         }
-        Ok(range.end - range.start - footprints::measure(&*self.file(gfid)?, range)?)
+        let map = self.row_map(gfid)?;
+        Ok(range.end - range.start - footprints::measure(&*self.file(gfid)?, map.as_deref(), range)?)
     }
 
     fn list_for_recount(&mut self, listing: u64, objects: Vec<Gfid>, next: Option<Gfid>) {

@@ -129,7 +129,11 @@ impl FileStore for PosixStore {
 
     fn allocation_step(&mut self, gfid: &Gfid, allocation: Allocation, offset: u64) -> Result<u64, Errno> {
         let file = self.file(gfid)?;
-        self.allocator.allocation_piece(&file, allocation, offset)
+        let piece = self.allocator.allocation_piece(&file, allocation, offset)?;
+        // A punch that ends inside a coded row would have to wait for its thaw, which takes space.
+        let Some(map) = self.row_map(gfid)?.filter(|_| allocation == Allocation::Punch) else { return Ok(piece) };
+        let end = offset.checked_add(piece).and_then(|end| end.checked_next_multiple_of(map.geometry().row_bytes()));
+        Ok(end.map_or(piece, |end| end - offset))
     }
 
     fn next_truncation(&mut self, gfid: &Gfid, target: u64) -> Result<Option<u64>, Errno> {

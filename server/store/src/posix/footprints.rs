@@ -1,4 +1,5 @@
 //! Measures the *footprint* of a file: the blocks below its size that hold data, or that fallocate(2) has reserved.
+//! A coded row counts as data, and counts once even while the file also has a plain copy of it.
 //!
 //! `st_blocks` is no substitute. It includes what the file system allocates ahead, its extent tree, and both versions of a
 //! block that is being copied on write. On ZFS it shrinks with compression.
@@ -13,6 +14,7 @@ use crate::files::DataFile as _;
 use crate::fs::{self, File};
 use crate::limit::Limit;
 use crate::usage::Footprint;
+use brickfs_coding::map::{RowMap, bytes_of, segments_of};
 use brickfs_common::errno::Errno;
 use brickfs_common::quota::BLOCK_BYTES;
 use rustix::fs::{Advice, SeekFrom};
@@ -22,6 +24,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// Most data that one step examines on a file system without FIEMAP.
 const SOUGHT_BYTES_MAX: Limit<u64> = Limit { real: 4 << 20, small: 2 * BLOCK_BYTES };
+/// Most runs of coded rows that one step adds up.
+const CODED_RUNS_MAX: Limit<usize> = Limit { real: 256, small: 2 };
 
 fn rounded_size(file: &File) -> Result<u64, Errno> {
     Ok(file.size()?.next_multiple_of(BLOCK_BYTES))
@@ -58,7 +62,24 @@ fn allocated(file: &File, range: Range<u64>, drops_cache: bool) -> Result<(Vec<R
 }
 
 /// The footprint of a bounded part at the start of a range of whole blocks, and the end of that part.
-fn measure_part(file: &File, range: Range<u64>, drops_cache: bool) -> Result<(u64, u64), Errno> {
+fn measure_part(file: &File, map: Option<&RowMap>, range: Range<u64>, drops_cache: bool) -> Result<(u64, u64), Errno> {
+    let mut plain = range.clone();
+    for coded in map.iter().flat_map(|map| map.ranges(range.clone())).take(CODED_RUNS_MAX.get()) {
+        let start = coded.start - coded.start % BLOCK_BYTES;
+        if start > plain.start {
+            plain.end = start;
+            break;
+        }
+        plain.start = coded.end.next_multiple_of(BLOCK_BYTES).min(range.end);
+    }
+    match plain.start - range.start {
+        0 => measure_plain_part(file, plain, drops_cache),
+        coded => Ok((coded, plain.start)),
+    }
+}
+
+/// The same for a range without coded rows.
+fn measure_plain_part(file: &File, range: Range<u64>, drops_cache: bool) -> Result<(u64, u64), Errno> {
     let (known, end) = allocated(file, range.clone(), drops_cache)?;
     let end = end.clamp(range.start + 1, range.end).next_multiple_of(BLOCK_BYTES);
     let (mut at, mut bytes, mut data) = (range.start, 0, 0);
@@ -82,20 +103,25 @@ fn measure_part(file: &File, range: Range<u64>, drops_cache: bool) -> Result<(u6
 }
 
 /// The footprint of a range of whole blocks within a file.
-pub(super) fn measure(file: &File, mut range: Range<u64>) -> Result<u64, Errno> {
+pub(super) fn measure(file: &File, map: Option<&RowMap>, mut range: Range<u64>) -> Result<u64, Errno> {
     let mut sum = 0;
     while !range.is_empty() {
-        let (bytes, end) = measure_part(file, range.clone(), false)?;
+        let (bytes, end) = measure_part(file, map, range.clone(), false)?;
         (sum, range.start) = (sum + bytes, end);
     }
     Ok(sum)
 }
 
 /// Maps the next part of a file. With `drops_cache` it may wait for writeback.
-pub(super) fn advance(file: &File, known: Footprint, drops_cache: bool) -> Result<Footprint, Errno> {
+pub(super) fn advance(
+    file: &File,
+    map: Option<&RowMap>,
+    known: Footprint,
+    drops_cache: bool,
+) -> Result<Footprint, Errno> {
     let size = rounded_size(file)?;
     let (bytes, end) =
-        if known.mapped_to < size { measure_part(file, known.mapped_to..size, drops_cache)? } else { (0, size) };
+        if known.mapped_to < size { measure_part(file, map, known.mapped_to..size, drops_cache)? } else { (0, size) };
     Ok(Footprint { bytes: known.bytes + bytes, mapped_to: if end < size { end } else { u64::MAX } })
 }
 
@@ -125,6 +151,8 @@ pub(super) struct Tally {
     footprint: Arc<Mutex<Footprint>>,
     /// The file system fills holes in multiples of this.
     unit: u64,
+    /// The file's coded rows. Unlike the footprint, they are not shared.
+    map: Option<Arc<RowMap>>,
 }
 
 /// What `Tally` has found before an edit.
@@ -138,7 +166,28 @@ struct Before {
 
 impl Tally {
     pub fn new(footprint: Footprint, block_bytes: u64) -> Tally {
-        Tally { footprint: Arc::new(Mutex::new(footprint)), unit: block_bytes.max(1).next_multiple_of(BLOCK_BYTES) }
+        let unit = block_bytes.max(1).next_multiple_of(BLOCK_BYTES);
+        Tally { footprint: Arc::new(Mutex::new(footprint)), unit, map: None }
+    }
+
+    /// The tally for edits that are made while the file has this row map.
+    pub fn with_map(self, map: Option<Arc<RowMap>>) -> Tally {
+        Tally { map, ..self }
+    }
+
+    /// The footprint of the unchanged file, once one page of its row map has been replaced to give `new`.
+    pub fn after_page(&self, file: &File, page: u32, new: Option<&RowMap>) -> Result<Footprint, Errno> {
+        let (old, known) = (self.map.as_deref(), self.get());
+        let rows = |map: Option<&RowMap>, number| Some(map?.segment(number)?.rows);
+        let changed = Vec::from_iter(segments_of(page).filter(|number| rows(old, *number) != rows(new, *number)));
+        let (Some(first), Some(last), Some(map)) = (changed.first(), changed.last(), new.or(old)) else {
+            return Ok(known);
+        };
+        let whole = |number: u32| bytes_of(map.geometry(), number, 0..map.geometry().segment_rows());
+        let start = whole(*first).start / BLOCK_BYTES * BLOCK_BYTES;
+        let end = whole(*last).end.next_multiple_of(BLOCK_BYTES).min(known.mapped_to).min(rounded_size(file)?);
+        let bytes = (known.bytes + measure(file, new, start..end)?).saturating_sub(measure(file, old, start..end)?);
+        Ok(Footprint { bytes, ..known })
     }
 
     pub fn get(&self) -> Footprint {
@@ -156,7 +205,7 @@ impl Tally {
         let after = before.and_then(|Before { range, rest, filled_size }| {
             let bytes = match filled_size.filter(|_| result.is_ok()) {
                 Some(size) => range.end.min(size).saturating_sub(range.start),
-                None => measure(file, range.start..range.end.min(rounded_size(file)?))?,
+                None => measure(file, self.map.as_deref(), range.start..range.end.min(rounded_size(file)?))?,
             };
             Ok(Footprint { bytes: rest.bytes + bytes, ..rest })
         });
@@ -180,7 +229,7 @@ impl Tally {
         let bytes = match known.bytes {
             all if all == rounded => old_end.saturating_sub(start),
             all if (start, old_end) == (0, rounded) => all,
-            _ => measure(file, start..old_end)?,
+            _ => measure(file, self.map.as_deref(), start..old_end)?,
         };
         Ok(Before {
             range: start..end,
@@ -217,7 +266,7 @@ mod tests {
                         blocks.remove(&block);
                     }
                 }
-                tally.set(advance(&file, tally.get(), false).unwrap());
+                tally.set(advance(&file, None, tally.get(), false).unwrap());
                 steps += 1;
             }
             assert!(steps > 2, "{dir}: mapped in {steps} steps");

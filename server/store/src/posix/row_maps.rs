@@ -6,8 +6,8 @@ use super::tracked::{self, TrackedFile};
 use super::{Disk, PosixStore, errno};
 use crate::coded::{CODED, CodedStore, MapChanges, PlainGuard};
 use crate::files::DataFile as _;
-use crate::fs;
-use crate::{BrickStore as _, WritableFile as _};
+use crate::usage::Footprint;
+use crate::{BrickStore as _, WritableFile as _, format, fs};
 use brickfs_coding::map::{self, DamagedPage, RowMap};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -31,11 +31,13 @@ pub(super) struct RowMaps {
     cached: LruCache<Gfid, Option<Arc<RowMap>>>,
     cost: usize,
     changes: MapChanges,
+    /// The brick's format is known to have the feature that keeps older releases out.
+    is_brick_marked: bool,
 }
 
 impl Default for RowMaps {
     fn default() -> RowMaps {
-        RowMaps { cached: LruCache::unbounded(), cost: 0, changes: MapChanges::default() }
+        RowMaps { cached: LruCache::unbounded(), cost: 0, changes: MapChanges::default(), is_brick_marked: false }
     }
 }
 
@@ -58,11 +60,33 @@ impl RowMaps {
             self.cost -= cost_of(&oldest);
         }
     }
+}
 
-    /// Call it before a heal replaces the attributes of an object.
-    pub(super) fn forget(&mut self, gfid: &Gfid) {
-        self.take(gfid);
+/// Call it before a page is stored. A brick can get a map without having stored a fragment, and an older release would
+/// serve its coded rows as zeros.
+fn mark_brick(store: &mut PosixStore) -> Result<(), Errno> {
+    if !store.row_maps.is_brick_marked {
+        format::note_fragments(&store.path).map_err(|error| {
+            tracing::warn!(brick = %store.path.display(), "cannot mark the brick for older releases to refuse: {error:#}");
+            error.downcast::<std::io::Error>().map_or(Errno::EIO, Errno::from)
+        })?;
+        store.row_maps.is_brick_marked = true;
     }
+    Ok(())
+}
+
+/// Call it just before a heal replaces an object's attributes, with the names of the old ones and the new ones.
+pub(super) fn expect_heal<'a>(
+    store: &mut PosixStore,
+    gfid: &Gfid,
+    mut names: impl Iterator<Item = &'a [u8]>,
+) -> Result<(), Errno> {
+    store.row_maps.take(gfid);
+    if names.any(|name| map::page_in(name).is_some()) {
+        mark_brick(store)?;
+        store.forget_footprint(gfid);
+    }
+    Ok(())
 }
 
 fn load(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<RowMap>, Errno> {
@@ -84,7 +108,7 @@ fn load(store: &mut PosixStore, gfid: &Gfid) -> Result<Option<RowMap>, Errno> {
     Ok(loaded)
 }
 
-fn map_of(store: &mut PosixStore, meta: &Meta) -> Result<Option<Arc<RowMap>>, Errno> {
+pub(super) fn map_of(store: &mut PosixStore, meta: &Meta) -> Result<Option<Arc<RowMap>>, Errno> {
     if meta.flags & HAS_ROW_MAP == 0 {
         return Ok(None);
     }
@@ -103,25 +127,38 @@ pub(super) fn apply(store: &mut PosixStore, step: &Step, at: &Stamp) -> Result<(
     let Step::Rows { gfid, page, .. } = step else { return Err(Errno::EIO) };
     let gfid = &Gfid(*gfid);
     if let Some((page, value)) = page {
-        let path = store.object_path(gfid)?;
-        store.row_maps.changes.count(gfid);
-        // If the disk refuses the page, the next reader loads what is there.
-        let cached = store.row_maps.take(gfid).flatten();
-        if store.meta(gfid)?.flags & HAS_ROW_MAP == 0 {
-            store.rewrite_meta(gfid, |meta| meta.flags |= HAS_ROW_MAP)?;
-        }
-        match value {
-            Some(value) => fs::lsetxattr(&path[..], map::xattr_name(*page), value).map_err(errno)?,
-            None => unless(fs::lremovexattr(&path[..], map::xattr_name(*page)), Sys::NODATA)?,
-        }
-        if let Some(mut map) = cached
-            && Arc::make_mut(&mut map).set_page(*page, value.as_deref()).is_ok()
-        {
-            store.row_maps.put(*gfid, Some(map).filter(|map| map.segment_count() > 0));
+        let tally = store.tally(gfid);
+        store_page(store, gfid, *page, value.as_deref()).inspect_err(|_| store.forget_footprint(gfid))?;
+        if let Some(tally) = tally {
+            let after =
+                store.row_map(gfid).and_then(|map| tally.after_page(&*store.file(gfid)?, *page, map.as_deref()));
+            tally.set(after.unwrap_or(Footprint::UNKNOWN));
         }
     }
     restore_attributes(store, step)?;
     store.rewrite_meta(gfid, |meta| meta.position = at.position)
+}
+
+/// Replaces a page, or with `None` removes it.
+fn store_page(store: &mut PosixStore, gfid: &Gfid, page: u32, value: Option<&[u8]>) -> Result<(), Errno> {
+    let path = store.object_path(gfid)?;
+    store.row_maps.changes.count(gfid);
+    // If the disk refuses the page, the next reader loads what is there.
+    let cached = store.row_maps.take(gfid).flatten();
+    if store.meta(gfid)?.flags & HAS_ROW_MAP == 0 {
+        mark_brick(store)?;
+        store.rewrite_meta(gfid, |meta| meta.flags |= HAS_ROW_MAP)?;
+    }
+    match value {
+        Some(value) => fs::lsetxattr(&path[..], map::xattr_name(page), value).map_err(errno)?,
+        None => unless(fs::lremovexattr(&path[..], map::xattr_name(page)), Sys::NODATA)?,
+    }
+    if let Some(mut map) = cached
+        && Arc::make_mut(&mut map).set_page(page, value).is_ok()
+    {
+        store.row_maps.put(*gfid, Some(map).filter(|map| map.segment_count() > 0));
+    }
+    Ok(())
 }
 
 /// The part of a `Step::Rows` that undoes what a write or a punch has done to the attributes.

@@ -3,8 +3,10 @@
 use super::{Brick, FILE, REGIONS, SET};
 use crate::checksums::DAMAGED;
 use crate::coded::CodedStore as _;
-use crate::files::FileStore as _;
+use crate::files::{Allocation, FileStore as _};
+use crate::heal::HealStore as _;
 use crate::unreadable::UnreadableStore as _;
+use crate::usage::{RecountStep, UsageStore as _};
 use crate::{BrickStore as _, WritableStore as _};
 use brickfs_coding::FragmentId;
 use brickfs_coding::map::{RowMap, Segment};
@@ -158,4 +160,87 @@ fn a_mapped_file_is_truncated_in_steps_that_cut_no_row() {
         assert!(step < brick.store.attr(&FILE).unwrap().size);
         brick.truncate(FILE, step).unwrap();
     }
+}
+
+#[test]
+fn a_long_punch_of_a_mapped_file_is_done_in_pieces_that_cut_no_row() {
+    let (mut brick, geometry, size) = (with_empty_file(), code("9+3"), 160 * MIB);
+    // Only a file with many blocks is punched in pieces.
+    brick.apply(Step::Fallocate { gfid: FILE.0, mode: 0, offset: 0, length: size }).unwrap();
+    (0..size).step_by(MIB as usize).for_each(|offset| brick.write(FILE, offset, b"data").unwrap());
+    map_segment(&mut brick, geometry, 0);
+    let mut offset = 5;
+    for _ in 0..2 {
+        let piece = brick.store.allocation_step(&FILE, Allocation::Punch, offset).unwrap();
+        offset += piece;
+        assert!(piece > 0 && offset < size && offset.is_multiple_of(geometry.row_bytes()), "a piece ends at {offset}");
+    }
+}
+
+#[test]
+fn only_the_first_heal_of_a_coded_file_asks_for_all_data_and_it_stays_sparse() {
+    let (mut source, mut replica) = (with_coded_file(2), Brick::new(1));
+    let (_, content) = source.store.read_key(&Key::Object { gfid: FILE }, usize::MAX).unwrap();
+    assert!(replica.store.lacks_data(&FILE, &content));
+    replica.heal_from(&mut source).unwrap();
+    assert_eq!(crate::fs::fstat(&replica.raw()).unwrap().st_blocks, 0);
+    assert!(!replica.store.lacks_data(&FILE, &content));
+    // Void rows are no data.
+    replica.truncate(FILE, 0).unwrap();
+    assert!(replica.store.lacks_data(&FILE, &content));
+}
+
+#[test]
+fn a_brick_is_closed_to_older_releases_before_it_stores_a_map() {
+    let is_marked =
+        |brick: &Brick| String::from_utf8(crate::fs::read(brick.own("format")).unwrap()).unwrap().contains("fragments");
+    let (mut source, mut replica) = (Brick::with_file(0), Brick::new(1));
+    replica.heal_from(&mut source).unwrap();
+    assert!(!is_marked(&source) && !is_marked(&replica));
+    map_segment(&mut source, code("4+2"), 0);
+    replica.heal_from(&mut source).unwrap();
+    assert_eq!([is_marked(&source), is_marked(&replica)], [true; 2]);
+}
+
+/// The usage of project 1, after any recount of a brick that has only `FILE`.
+fn exact_usage(brick: &mut Brick) -> u64 {
+    while let Some(step) = brick.store.recount_usage() {
+        match step {
+            RecountStep::List(listing, _) => brick.store.list_for_recount(listing, vec![FILE], None),
+            RecountStep::Map(_) => brick.store.map_file(&FILE).unwrap(),
+            RecountStep::Count(_) => {}
+            RecountStep::Wait => drop(brick.store.tick_usage()),
+        }
+    }
+    brick.store.usage().0.get(&1).map_or(0, |usage| usage.bytes)
+}
+
+#[test]
+fn each_step_of_coding_and_thawing_keeps_the_usage_and_so_does_a_recount_after_it() {
+    let (mut brick, geometry) = (with_empty_file(), code("2+1").with_sizes(4096, 4).unwrap());
+    let (row, segment) = (geometry.row_bytes(), geometry.segment_bytes());
+    brick.apply(Step::Tag { gfid: FILE.0, project: 1 }).unwrap();
+    // The hole is as large as the coded segment, so the file looks dense while that has a plain copy.
+    brick.write(FILE, segment, &vec![1; segment as usize]).unwrap();
+    let check = |brick: &mut Brick, bytes: u64, after: &str| {
+        assert_eq!(exact_usage(brick), bytes, "after {after}");
+        assert_eq!(brick.store.holes_in(&FILE, 0..segment + bytes), Ok(segment), "after {after}");
+        brick.restart();
+        brick.store.count_usage(true);
+        assert_eq!(exact_usage(brick), bytes, "in a recount after {after}");
+    };
+    brick.store.count_usage(true);
+    check(&mut brick, segment, "the write");
+    map_segment(&mut brick, geometry, 1);
+    check(&mut brick, segment, "the mapping");
+    let (gfid, mode) = (FILE.0, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE);
+    brick.apply(Step::Fallocate { gfid, mode, offset: segment, length: segment }).unwrap();
+    check(&mut brick, segment, "the punch");
+    brick.write(FILE, segment, &vec![1; row as usize]).unwrap();
+    check(&mut brick, segment, "the write-back");
+    let rest = Segment { rows: (1..4).collect(), ..whole_segment(geometry) };
+    brick.apply(rows_step(Some(RowMap::new(geometry).page_with(1, rest)))).unwrap();
+    check(&mut brick, segment, "the unmapping");
+    brick.truncate(FILE, segment + 2 * row).unwrap();
+    check(&mut brick, 2 * row, "the truncation");
 }

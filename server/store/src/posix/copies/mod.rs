@@ -45,6 +45,7 @@ pub mod walk;
 mod tests;
 
 use super::{PosixStore, ReadError, proc_path};
+use crate::coded::CodedStore as _;
 use crate::files::DataFile as _;
 use crate::unreadable::Gap;
 use brickfs_common::attr::Kind;
@@ -222,12 +223,20 @@ pub fn lacks_object(store: &mut PosixStore, gfid: &Gfid) -> bool {
     object::record_here(store, gfid).is_ok_and(|here| here.is_none_or(|(meta, _)| meta.is_placeholder()))
 }
 
-/// Whether a content is that of a file with a size or with reserved space, of which not one byte is here.
+/// Whether a content is that of a file with a size or with reserved space, of which not one byte is here. A coded
+/// row counts as data.
 pub fn lacks_data(store: &mut PosixStore, gfid: &Gfid, content: &[u8]) -> bool {
     let Ok((Content::Object(content), reserved, _)) = Content::decode_with(content) else { return false };
     content.object.is_some_and(|object| (object.size > 0 || reserved.is_some()) && !unreadable::is_stand_in(&object))
-        && (!matches!(data::read_data(store, gfid, (0, TO_END), 1), Ok((_, Some(data))) if !data.extents.is_empty())
-            || unreadable::has_stand_in(store, gfid))
+        && (!has_data(store, gfid) || unreadable::has_stand_in(store, gfid))
+}
+
+/// False after an error, so that the heal brings all data.
+fn has_data(store: &mut PosixStore, gfid: &Gfid) -> bool {
+    let Ok((_, Some(data))) = data::read_data(store, gfid, (0, TO_END), 1) else { return false };
+    !data.extents.is_empty()
+        || matches!(store.row_map(gfid), Ok(Some(map))
+            if store.file(gfid).and_then(|file| file.size()).is_ok_and(|size| map.overlaps(0..size)))
 }
 
 /// Makes this brick the same as the one that `content` was read from. EPROTO for what nobody writes.

@@ -8,7 +8,7 @@ use crate::posix::apply::unless;
 use crate::posix::freeing::unlink_last;
 use crate::posix::parts;
 use crate::posix::tx_records::TxState;
-use crate::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path, tracked};
+use crate::posix::{ReadError, XATTR_VALUE_MAX, errno, handle_path, proc_path, row_maps, tracked};
 use crate::xattrs;
 use brickfs_common::attr::{Kind, Timestamp};
 use brickfs_common::errno::Errno;
@@ -296,7 +296,6 @@ pub(super) fn settle_attributes(store: &mut PosixStore, meta: &Meta, state: &Obj
     let gfid = &meta.gfid;
     let at = reach(store, gfid)?.ok_or(Errno::EIO)?;
     let path = &at.path[..];
-    store.row_maps.forget(gfid);
     let before = lstat(path)?;
     if (before.st_uid, before.st_gid) != (state.uid, state.gid) {
         let (uid, gid) = (rustix::fs::Uid::from_raw(state.uid), rustix::fs::Gid::from_raw(state.gid));
@@ -311,6 +310,7 @@ pub(super) fn settle_attributes(store: &mut PosixStore, meta: &Meta, state: &Obj
     here.retain(|name, _| !xattrs::is_private(name));
     let mut wanted: BTreeMap<&[u8], &[u8]> = state.xattrs.iter().map(|(name, value)| (&name[..], &value[..])).collect();
     wanted.retain(|name, _| !xattrs::is_private(name));
+    row_maps::expect_heal(store, gfid, here.keys().map(Vec::as_slice).chain(wanted.keys().copied()))?;
     for name in here.keys().filter(|name| !wanted.contains_key(&name[..])) {
         unless(fs::lremovexattr(path, &name[..]), Sys::NODATA)?;
     }
