@@ -8,10 +8,10 @@
 
 use super::commit::Change;
 use super::{Asker, SetEngine};
-use crate::Stop;
 use crate::admission::rules::change_counters::count_change;
 use crate::replication::payload::{Payload, decode_payload};
 use crate::replication::{conflicts, resend, unreadable};
+use crate::{Stop, coding};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
@@ -119,10 +119,15 @@ impl SetEngine {
         let (asker, time) = (change.asker(), change.effect.time);
         let file = self.store.open_writable(&write.gfid)?;
         let effect = self.log_change(change)?;
-        if let Err(Failure { error, written, .. }) = self.apply(&effect, write.data, Origin::Here) {
+        if let Err(Failure { step, error, written }) = self.apply(&effect, write.data, Origin::Here) {
+            let restored = coding::undo_failed_write(&mut *self.store, &effect);
             // If the truncation fails too, part of the appended data stays, as on a local disk.
             let is_undone = written == 0 || (write.is_append && file.truncate(write.offset).is_ok());
             self.log_aborted(asker, time);
+            // If only the `Step::Rows` has failed, this replica has data that the others lack.
+            if restored.is_err() || matches!(step, Step::Rows { .. }) {
+                return Err(self.leave_half_done(error));
+            }
             if is_undone && !error.is_of_disk() {
                 return Err(error.into());
             }

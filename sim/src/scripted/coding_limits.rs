@@ -35,7 +35,7 @@ fn fill_set(stage: &Stage, free_bytes: Option<u64>) {
 }
 
 /// Punches a range. Like a mount, it asks again for the rest if the server has punched only a part.
-fn punch(stage: &Stage, sample: &mut Sample, range: Range<usize>) {
+pub fn punch(stage: &Stage, sample: &mut Sample, range: Range<usize>) {
     let (object, mode) = (sample.file, libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE);
     let (mut offset, end) = (range.start as u64, range.end as u64);
     while let Ok(Answer::Written { count, .. }) =
@@ -223,6 +223,38 @@ fn a_truncation_inside_a_coded_row_may_use_only_half_of_the_reserve() {
         // A truncation between two rows needs no space.
         assert_eq!(truncate_to(3 * ROW), Ok(()));
         fill_set(stage, None);
+    });
+}
+
+#[test]
+fn a_thaw_that_the_disk_refuses_halfway_keeps_the_time_and_the_capabilities() {
+    const NAME: &[u8] = b"security.capability";
+    const VALUE: [u8; 20] = [1, 0, 0, 2, 0, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+    play(coded_volume("2+1"), |stage| {
+        let sample = Sample::coded(stage);
+        let object = sample.file;
+        stage.run(Fop::SetXattr { object, name: NAME.into(), value: VALUE.to_vec().into(), flags: 0 });
+        let mtime = || stage.run(Fop::GetAttr { object }).attr.unwrap().mtime;
+        let before = mtime();
+        let read = stage.hold(
+            |it| matches!(it.body, Body::PeerReply(PeerCall::Fragment(call), _) if matches!(call.ask, Ask::Read(..))),
+        );
+        // The write needs both rows. The primary's disk fills up after its free space was measured, and takes only one.
+        let writing = stage.begin(0, write(object, ROW as u64 - 1, b"xx"));
+        stage.until(|| stage.hits(read) > 0);
+        stage.fill_disk(0, 0, Some(ROW as u64));
+        stage.release(read);
+        // The coder soon punches that row again, which would also restore the capabilities on the backups.
+        for node in 0..3 {
+            stage.until(|| stage.stored_data(node, 0, object)[..ROW] == sample.data[..ROW]);
+            let xattrs = &stage.brick_on(node, 0).inodes[&object.gfid].xattrs;
+            assert_eq!(xattrs.get(NAME), Some(&VALUE.to_vec()), "on node {node}");
+        }
+        assert_eq!(stage.errno(&writing), Some(Errno::ENOSPC));
+        stage.fill_disk(0, 0, None);
+        assert_eq!((stage.primary(0), mtime()), (0, before));
+        stage.until(|| sample.is_coded());
+        sample.check();
     });
 }
 

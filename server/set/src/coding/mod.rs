@@ -16,10 +16,11 @@ use brickfs_common::attr::Timestamp;
 use brickfs_common::coding::Coding;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_records::effect::Step;
-use brickfs_records::meta::HAS_ROW_MAP;
+use brickfs_records::effect::{Effect, Stamp, Step};
+use brickfs_records::meta::{HAS_CAPABILITY, HAS_ROW_MAP};
 use brickfs_replication::key::{Key, TO_END};
 use brickfs_store::files::Allocation;
+use brickfs_store::{BrickStore, WritableStore};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -107,6 +108,33 @@ impl SetEngine {
     pub fn end_thaw(&mut self, gfid: Gfid, rows: Wanted, error: Option<Errno>) {
         self.coding.thaws.end(gfid, rows, error, Instant::now());
     }
+}
+
+/// A file's capabilities, for the `Step::Rows` that restores them. The kernel removes them at each write and punch.
+pub fn capability_of(store: &mut dyn BrickStore, gfid: &Gfid) -> Result<Option<Vec<u8>>, Errno> {
+    let has_capability = store.meta(gfid)?.flags & HAS_CAPABILITY != 0;
+    match has_capability.then(|| store.xattr(gfid, b"security.capability")) {
+        None | Some(Err(Errno::ENODATA)) => Ok(None),
+        Some(value) => value.map(Some),
+    }
+}
+
+/// The step that lets the backups keep a coded file's capabilities when they get a part of a thaw's write, if they need one.
+pub(crate) fn keeping_capability(
+    store: &mut dyn BrickStore,
+    gfid: &Gfid,
+    mtime: Timestamp,
+) -> Result<Option<Step>, Errno> {
+    let capability = if store.meta(gfid)?.flags & HAS_ROW_MAP == 0 { None } else { capability_of(store, gfid)? };
+    Ok(capability.is_some().then_some(Step::Rows { gfid: gfid.0, mtime, capability, page: None }))
+}
+
+/// Restores the time and the capabilities after a thaw's write has failed. Even a write that stores nothing changes them.
+pub(crate) fn undo_failed_write(store: &mut dyn WritableStore, effect: &Effect) -> Result<(), Errno> {
+    let [Step::Write { gfid, .. }, rows @ Step::Rows { .. }] = &effect.steps[..] else { return Ok(()) };
+    // The file keeps its position, because the backups never get this effect.
+    let position = store.meta(&Gfid(*gfid))?.position;
+    store.apply(rows, &Stamp { position, time: effect.time })
 }
 
 /// Holds a change of coded rows until they are plain again, and tells the coder about all changes of data.

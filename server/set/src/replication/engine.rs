@@ -256,7 +256,11 @@ impl SetEngine {
     /// Sends the backups data that is on this brick already, as an effect that no client has asked for.
     pub(super) fn replicate_written(&mut self, time: Timestamp, write: Write<'_>) -> Result<(), Stop> {
         let mtime = self.store.open_file(&write.gfid)?.mtime()?;
-        let effect = self.log(None, time, vec![write.step()], Outcome::default())?;
+        let rows = crate::coding::keeping_capability(self.store(), &write.gfid, mtime)?;
+        let effect = self.log(None, time, [write.step()].into_iter().chain(rows).collect(), Outcome::default())?;
+        for step in &effect.steps[1..] {
+            self.store.apply(step, &effect.stamp()).map_err(|error| self.leave_half_done(error))?;
+        }
         self.count_unflushed();
         self.replicate(&effect, Some((mtime, write.data)))
     }

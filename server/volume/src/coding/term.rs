@@ -10,7 +10,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::fop::ObjectRef;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_records::effect::{Outcome, Step};
-use brickfs_records::meta::HAS_CAPABILITY;
+use brickfs_set::coding::capability_of;
 use brickfs_set::commit::{Change, Content, SpaceLimit};
 use brickfs_set::replication::{driver, durability, flush};
 use brickfs_set::{SetEngine, Stop};
@@ -141,12 +141,7 @@ fn steps_of(engine: &mut SetEngine, gfid: Gfid, edit: Edit) -> Result<(Vec<Step>
         true => brickfs_common::attr::Timestamp { sec: mtime.sec + 1, ..mtime },
         false => mtime,
     };
-    // The kernel removes it at each write and punch.
-    let has_capability = store.meta(&gfid)?.flags & HAS_CAPABILITY != 0;
-    let capability = match has_capability.then(|| store.xattr(&gfid, b"security.capability")) {
-        None | Some(Err(Errno::ENODATA)) => None,
-        Some(value) => Some(value?),
-    };
+    let capability = capability_of(store, &gfid)?;
     let rows = |page| Step::Rows { gfid: gfid.0, mtime, capability, page };
     Ok(match edit {
         Edit::Map(geometry, number, segment) => {

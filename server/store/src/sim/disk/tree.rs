@@ -284,6 +284,9 @@ impl Disks {
         } else {
             self.begin(process, inode, self.inodes[inode].data.cached.pages_for(&change))?;
             self.touch(inode).mtime = self.now;
+            if self.inodes[inode].xattrs.contains_key(&b"security.capability"[..]) {
+                self.set_xattr(inode, b"security.capability", None);
+            }
         }
         let inode = &mut self.inodes[inode];
         inode.data.change(self.devices[&inode.device].entries, change);
