@@ -4,8 +4,9 @@
 use super::tree::Tree;
 use crate::cluster::Cluster;
 use crate::disk::Disks;
-use crate::disk::content::PAGE_BYTES;
+use crate::disk::content::{Content, PAGE_BYTES};
 use crate::process::node_index;
+use brickfs_coding::map::{RowMap, page_in};
 use brickfs_common::attr::Kind;
 use brickfs_common::cluster::map::VolumeMap;
 use brickfs_common::ids::{Gfid, SetId};
@@ -14,6 +15,7 @@ use brickfs_common::stripes::with_piece;
 use brickfs_set::SetEngine;
 use brickfs_set::quotas::tags;
 use brickfs_volume::quotas::surveys;
+use std::collections::BTreeMap;
 
 /// Tagging or counting that has not ended, if there is any.
 pub fn unrest(cluster: &Cluster) -> Option<String> {
@@ -33,13 +35,21 @@ pub fn unrest(cluster: &Cluster) -> Option<String> {
     })
 }
 
+/// The pages of a file that only its fragments have.
+fn coded_pages(content: &Content, xattrs: &BTreeMap<Vec<u8>, Vec<u8>>) -> u64 {
+    let maps = xattrs.iter().filter_map(|(name, value)| Some(RowMap::of_page(page_in(name)?, value).unwrap()));
+    let ranges = maps.flat_map(|map| Vec::from_iter(map.ranges(0..content.size)));
+    ranges.flat_map(|range| range.step_by(PAGE_BYTES as usize)).filter(|at| !content.is_allocated(*at)).count() as u64
+}
+
 /// The objects of a brick, each with the file that it belongs to, its project and its usage.
 fn recount(map: &VolumeMap, disks: &Disks, set: SetId) -> Vec<(Gfid, Project, Usage)> {
     let fs = disks.fs(set);
     let is_reachable = |gfid: &Gfid| fs.has_file(gfid) || fs.dir_handles.contains_key(gfid);
     let objects = fs.inodes.iter().filter(|(gfid, inode)| inode.meta.home == set && is_reachable(gfid));
     let count = objects.map(|(gfid, inode)| {
-        let (is_part, allocated) = (map.is_part(*gfid), disks.content(inode.number).allocated() * PAGE_BYTES);
+        let (is_part, content) = (map.is_part(*gfid), disks.content(inode.number));
+        let allocated = (content.allocated() + coded_pages(content, &inode.xattrs)) * PAGE_BYTES;
         let bytes = if inode.meta.kind == Kind::File { charge(inode.size, allocated) } else { 0 };
         (
             if is_part { with_piece(*gfid, 0) } else { *gfid },

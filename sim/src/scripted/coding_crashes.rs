@@ -16,7 +16,7 @@ enum Crash {
 }
 
 /// A node that dies at a store call.
-struct Victim<'a> {
+pub struct Victim<'a> {
     stage: &'a Stage<'a>,
     node: usize,
     crash: Crash,
@@ -25,7 +25,7 @@ struct Victim<'a> {
 
 impl Victim<'_> {
     /// Counts the calls from now on, and restarts what has crashed. Returns false if `is_done` came first.
-    fn crash_before(&self, is_done: impl Fn() -> bool) -> bool {
+    pub fn crash_before(&self, is_done: impl Fn() -> bool) -> bool {
         let (stage, nodes) = (self.stage, 0..self.stage.cluster.nodes.len());
         stage.crash_after(self.node, self.calls);
         stage.until(|| !stage.is_up(self.node) || is_done());
@@ -42,7 +42,7 @@ impl Victim<'_> {
 }
 
 /// Plays a script for the primary, a backup, and a brick of the group's other set, with each crash at each store call.
-fn sweep(script: impl Fn(&Stage, Victim) -> bool) {
+pub fn sweep(script: impl Fn(&Stage, Victim) -> bool) {
     let mut crashes = 0;
     for (code, node, stride) in [("2+1", 0, 7), ("2+1", 1, 11), ("4+2", 4, 11)] {
         for crash in [Crash::Kill, Crash::PowerLoss, Crash::Blackout] {

@@ -6,6 +6,7 @@ mod checksums;
 mod coding;
 mod coding_crashes;
 mod coding_limits;
+mod coding_quotas;
 mod common_outages;
 mod comparisons;
 mod crashes;

@@ -18,7 +18,7 @@ fn begin_quota(stage: &Stage, project: u32, dir: ObjectRef, bytes: Option<u64>, 
     stage.command(manager::quota(manager::set_quota(project, &attr, Limits { bytes, inodes })));
 }
 
-fn set_quota(stage: &Stage, project: u32, dir: ObjectRef, bytes: Option<u64>, inodes: Option<u64>) {
+pub fn set_quota(stage: &Stage, project: u32, dir: ObjectRef, bytes: Option<u64>, inodes: Option<u64>) {
     begin_quota(stage, project, dir, bytes, inodes);
     stage.rest();
 }

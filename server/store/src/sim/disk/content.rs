@@ -70,12 +70,15 @@ impl Content {
         self.reserved.div_ceil(PAGE_BYTES) + self.pages.range(self.reserved..).count() as u64
     }
 
+    /// Whether the page with this offset is one of them.
+    pub fn is_allocated(&self, offset: u64) -> bool {
+        offset < self.reserved || self.pages.contains_key(&page_of(offset))
+    }
+
     /// The further pages that a change needs.
     pub fn pages_for(&self, change: &Change) -> u64 {
         match change {
-            Change::Write(offset, _) => {
-                u64::from(*offset >= self.reserved && !self.pages.contains_key(&page_of(*offset)))
-            }
+            Change::Write(offset, _) => u64::from(!self.is_allocated(*offset)),
             Change::Reserve(end) => end.saturating_sub(self.reserved).div_ceil(PAGE_BYTES),
             Change::Punch(..) | Change::Resize(_) => 0,
         }
