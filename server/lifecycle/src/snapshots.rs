@@ -193,6 +193,7 @@ pub fn stage_restore(
         }
     }
     clone.finish()?;
+    images::note_coding(&copy, brick)?;
     images::seal(&copy)?;
     Ok(swap::mark(&copy, restore.number)?)
 }

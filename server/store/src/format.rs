@@ -172,6 +172,8 @@ pub struct Features {
     pub has_cluster_9: bool,
     /// It belongs to a striped volume.
     pub has_stripes: bool,
+    /// `note_fragments` has marked it.
+    pub has_fragments: bool,
 }
 
 impl Features {
@@ -188,6 +190,7 @@ impl Features {
             has_cluster_8: has(CLUSTER_8),
             has_cluster_9: has(CLUSTER_9),
             has_stripes: has(STRIPES),
+            has_fragments: has(FRAGMENTS),
         })
     }
 }

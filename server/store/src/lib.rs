@@ -30,6 +30,7 @@ pub mod log;
 pub mod name_check;
 pub mod notes;
 pub mod posix;
+pub mod references;
 pub mod renew;
 mod requirements;
 #[cfg(any(test, feature = "simulated"))]

@@ -92,8 +92,14 @@ pub(super) fn describe(engine: &SetEngine, status: &mut BrickStatus) {
         let totals = engine.store.aside().totals(doubt)?;
         let (files, bytes, name, days) = (totals.files, size(totals.bytes), doubt.name(), days_kept(doubt));
         let limit = if totals.reached_limit { "; the limit was reached, so others were deleted" } else { "" };
+        let coded = match engine.store.aside().has_coded(doubt) {
+            true => {
+                "; those in its directories coded-by-* are erasure-coded, and only 'brickctl recover' can copy them"
+            }
+            false => "",
+        };
         Some(format!(
-            "a heal has set aside files {which}: {files} ({bytes}) in .brickfs/aside/{name}, kept for {days} days{limit}"
+            "a heal has set aside files {which}: {files} ({bytes}) in .brickfs/aside/{name}, kept for {days} days{limit}{coded}"
         ))
     };
     let lost = line(Doubt::Lost, "that the primary has lost");

@@ -7,6 +7,9 @@
 //!
 //! Each step is one rename, so a crash never leaves a file of the volume with an additional link. The directories are the
 //! only record, and an operator may delete them at any time. `sweep` counts them, and deletes what is old or in the way.
+//!
+//! A plain copy of an erasure-coded file would have zeros in place of its coded rows, so such files go to `coded-by-id` and
+//! `coded-by-path` instead.
 
 mod sweep;
 #[cfg(test)]
@@ -16,6 +19,7 @@ use crate::Space;
 use crate::fs::{self, File, Stat};
 use crate::limit::Limit;
 use crate::posix::errno;
+use crate::references::map_at;
 use crate::unreadable::is_damage;
 use brickfs_common::ids::Gfid;
 use brickfs_replication::absence::Doubt;
@@ -146,8 +150,31 @@ fn top_path(doubt: Doubt) -> String {
     format!("aside/{}", doubt.name())
 }
 
-fn id_path(doubt: Doubt, gfid: &Gfid) -> String {
-    format!("{}/by-id/{}", top_path(doubt), gfid.hex())
+/// A pair of the directories `by-id` and `by-path`.
+#[derive(Clone, Copy)]
+pub(crate) struct Shelf {
+    doubt: Doubt,
+    is_coded: bool,
+}
+
+impl Shelf {
+    /// The names of the two directories.
+    fn names(self) -> [&'static str; 2] {
+        if self.is_coded { ["coded-by-id", "coded-by-path"] } else { ["by-id", "by-path"] }
+    }
+
+    fn paths(self) -> [String; 2] {
+        self.names().map(|name| format!("{}/{name}", top_path(self.doubt)))
+    }
+
+    fn id_path(self, gfid: &Gfid) -> String {
+        format!("{}/{}", self.paths()[0], gfid.hex())
+    }
+}
+
+/// The directories with coded files, below `.brickfs`. A file moves only to a later one, so a search in this order misses none.
+pub(crate) fn coded_dirs() -> impl Iterator<Item = String> {
+    Doubt::ALL.into_iter().flat_map(|doubt| Shelf { doubt, is_coded: true }.paths())
 }
 
 fn with_suffix(dir: &File, name: &[u8]) -> Vec<u8> {
@@ -188,6 +215,11 @@ impl Aside {
     /// Whether there is nothing to report or to sweep.
     pub fn is_empty(&self) -> bool {
         Doubt::ALL.into_iter().all(|doubt| self.totals(doubt).is_none())
+    }
+
+    /// Whether some of those files are erasure-coded.
+    pub fn has_coded(&self, doubt: Doubt) -> bool {
+        Shelf { doubt, is_coded: true }.paths().iter().any(|path| stat(&self.dot, path).is_ok())
     }
 
     /// How many files have been set aside since the brick was opened.
@@ -236,11 +268,15 @@ impl Aside {
     /// Moves a file's handle to `by-id`. False if there is no room for it.
     pub(crate) fn take(&self, handle: (&File, &str), gfid: &Gfid, doubt: Doubt, room: Room) -> Result<bool> {
         let file = Totals { files: 1, bytes: stat(handle.0, handle.1)?.st_blocks as u64 * 512, ..Totals::default() };
+        // On a brick with fragments, a file whose attributes cannot be read may be coded.
+        let map = map_at(&fs::proc_path(handle.0, handle.1.as_bytes())[..]);
+        let is_coded = map.map_or_else(|_| stat(&self.dot, "fragments").is_ok(), |map| map.is_some());
+        let [by_id, _] = Shelf { doubt, is_coded }.names();
         let state = &mut *self.lock();
         let account = &mut state.accounts[doubt as usize];
         let after = account.totals().plus(file);
         let moved = match !room.is_short() && after.bytes <= room.bytes_max && after.files <= INODES_MAX.get() {
-            true => self.make_dirs(account, doubt, &[b"by-id"]).and_then(|dir| {
+            true => self.make_dirs(account, doubt, &[by_id.as_bytes()]).and_then(|dir| {
                 // `release` has to find the new file, so one that an earlier heal has left makes way.
                 let name = gfid.hex();
                 if stat_if_present(&dir, &name)?.is_some() {
@@ -260,10 +296,11 @@ impl Aside {
         Ok(moved.is_ok())
     }
 
-    fn find(&self, gfid: &Gfid, is_wanted: impl Fn(Stat) -> Result<bool>) -> Result<Option<Doubt>> {
-        for doubt in Doubt::ALL.into_iter().filter(|doubt| self.totals(*doubt).is_some()) {
-            match stat_if_present(&self.dot, id_path(doubt, gfid)) {
-                Ok(Some(kept)) if is_wanted(kept)? => return Ok(Some(doubt)),
+    fn find(&self, gfid: &Gfid, is_wanted: impl Fn(Stat) -> Result<bool>) -> Result<Option<Shelf>> {
+        let doubts = Doubt::ALL.into_iter().filter(|doubt| self.totals(*doubt).is_some());
+        for shelf in doubts.flat_map(|doubt| [false, true].map(|is_coded| Shelf { doubt, is_coded })) {
+            match stat_if_present(&self.dot, shelf.id_path(gfid)) {
+                Ok(Some(kept)) if is_wanted(kept)? => return Ok(Some(shelf)),
                 Ok(_) => {}
                 // Damage here must not stop heals. The status counts the directory, and sweeps report it.
                 Err(error) if is_damage(errno(error)) => {}
@@ -274,24 +311,25 @@ impl Aside {
     }
 
     /// Where a file is, if `by-id` has its only link.
-    pub(crate) fn find_unnamed(&self, gfid: &Gfid) -> Result<Option<Doubt>> {
+    pub(crate) fn find_unnamed(&self, gfid: &Gfid) -> Result<Option<Shelf>> {
         self.find(gfid, |kept| Ok(kept.st_nlink == 1))
     }
 
     /// Moves such a file to `by-path`.
-    pub(crate) fn give_path(&self, gfid: &Gfid, doubt: Doubt, dirs: &[Vec<u8>], name: &[u8]) -> Result<()> {
+    pub(crate) fn give_path(&self, gfid: &Gfid, shelf: Shelf, dirs: &[Vec<u8>], name: &[u8]) -> Result<()> {
+        let (doubt, [_, by_path]) = (shelf.doubt, shelf.names());
         let account = &mut self.lock().accounts[doubt as usize];
         if account.totals().dirs >= INODES_MAX.get() {
             return Ok(());
         }
-        let below: Vec<&[u8]> = [&b"by-path"[..]].into_iter().chain(dirs.iter().map(Vec::as_slice)).collect();
-        rename_new((&self.dot, &id_path(doubt, gfid)), &self.make_dirs(account, doubt, &below)?, name)
+        let below: Vec<&[u8]> = [by_path.as_bytes()].into_iter().chain(dirs.iter().map(Vec::as_slice)).collect();
+        rename_new((&self.dot, &shelf.id_path(gfid)), &self.make_dirs(account, doubt, &below)?, name)
     }
 
     /// Gives up the link of a file that returns to the volume through a name which it has kept.
     pub(crate) fn release(&self, gfid: &Gfid, dir: &File, name: &[u8]) -> Result<()> {
         let found =
             self.find(gfid, |kept| Ok(stat_if_present(dir, name)?.is_some_and(|named| named.st_ino == kept.st_ino)))?;
-        found.map_or(Ok(()), |doubt| fs::unlinkat(&self.dot, id_path(doubt, gfid), AtFlags::empty()))
+        found.map_or(Ok(()), |shelf| fs::unlinkat(&self.dot, shelf.id_path(gfid), AtFlags::empty()))
     }
 }

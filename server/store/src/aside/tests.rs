@@ -57,7 +57,8 @@ fn nothing_that_is_kept_is_replaced_or_followed() {
         assert!(offer(&aside, dot, id, Doubt::Lost, AMPLE));
         std::fs::remove_file(dot.join(format!("name-{id}"))).unwrap();
     }
-    let give_path = |id, dir: &str| aside.give_path(&Gfid([id; 16]), Doubt::Lost, &[dir.into()], b"file");
+    let shelf = super::Shelf { doubt: Doubt::Lost, is_coded: false };
+    let give_path = |id, dir: &str| aside.give_path(&Gfid([id; 16]), shelf, &[dir.into()], b"file");
     give_path(1, "dir").unwrap();
     std::os::unix::fs::symlink(dot, dot.join("aside/lost/by-path/link")).unwrap();
     give_path(2, "link").unwrap_err();

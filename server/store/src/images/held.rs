@@ -2,14 +2,15 @@
 //!
 //! A file has the same gfid in all of these trees. An extent counts unless the live brick or a neighbouring tree has the same
 //! blocks at the same offset, so a block that many images share counts once. Gfids are random, so a walk that runs out
-//! of time has seen a fair sample, and its result is scaled up.
+//! of time has seen a fair sample, and its result is scaled up. Fragments count in the same way, by their IDs.
 
 use super::{btrfs, path_of, swap};
-use crate::format::DOT_DIR;
+use crate::format::{DOT_DIR, Features};
 use crate::fs::{self, File};
 use crate::posix::extents::{EXTENTS_MAX, Extent, FIEMAP_EXTENT_SHARED, extents};
 use crate::posix::parts::part_path;
 use crate::posix::{errno, handle_path};
+use crate::references::map_in;
 use crate::unreadable::is_damage;
 use crate::walker::{Area, Found, Walker};
 use brickfs_common::errno::Errno;
@@ -106,8 +107,11 @@ impl Survey<'_> {
     /// The bytes that a tree does not share with these others.
     fn beyond(&mut self, tree: &Path, others: &[Option<PathBuf>]) -> Result<u64, Errno> {
         let inode_bytes = if btrfs::is_subvolume(tree) { 0 } else { INODE_BYTES };
+        // Without its format file, the rest of a tree can still be measured.
+        let is_coded = Features::read(tree).is_ok_and(|features| features.has_fragments);
         let files = self.sum(tree, |found| {
             let Some(file) = open(tree, found)? else { return Ok(0) };
+            let fragments = if is_coded { fragments_beyond(tree, others, found)? } else { 0 };
             let others = others.iter().flatten().filter_map(|other| open(other, found).transpose());
             let others = others.collect::<Result<Vec<Opened>, Errno>>()?;
             let own = |extent: &Extent| {
@@ -116,7 +120,7 @@ impl Survey<'_> {
                 let most = common.try_fold(0, |most: u64, bytes| bytes.map(|bytes| most.max(bytes)))?;
                 Ok(extent.length.saturating_sub(most))
             };
-            Ok(inode_bytes + sum_extents(&file, own)?.unwrap_or(file.allocated))
+            Ok(inode_bytes + fragments + sum_extents(&file, own)?.unwrap_or(file.allocated))
         });
         Ok(unless_deleted(files)? + self.unless_damaged(unless_deleted(log_bytes(tree)))?)
     }
@@ -144,6 +148,18 @@ impl Survey<'_> {
         self.is_sampled |= walker.position().is_some();
         Ok((bytes as f64 / walker.progress()) as u64)
     }
+}
+
+/// The bytes of a file's fragments that these other trees do not need. A brick counts an equal share of those of its own set,
+/// although some are on the other sets of its group.
+fn fragments_beyond(tree: &Path, others: &[Option<PathBuf>], Found { gfid, .. }: &Found) -> Result<u64, Errno> {
+    let Some(map) = map_in(tree, gfid)? else { return Ok(0) };
+    let others = others.iter().flatten().filter_map(|other| map_in(other, gfid).transpose());
+    let (others, geometry) = (others.collect::<Result<Vec<_>, Errno>>()?, map.geometry());
+    let is_shared = |number, id| others.iter().any(|other| other.segment(number).is_some_and(|it| it.id == id));
+    let own = map.within(0..u64::MAX).filter(|(number, segment)| !is_shared(*number, segment.id));
+    let cells: usize = own.map(|(_, segment)| segment.rows.len()).sum();
+    Ok((cells * geometry.cell_bytes() * usize::from(geometry.sets_per_group())) as u64)
 }
 
 struct Opened {

@@ -140,6 +140,11 @@ pub fn adopt(path: &Path, identity: &BrickIdentity, checksums: Unsaved) -> anyho
     format::write_format(&dot, identity)
 }
 
+/// Makes releases without erasure coding refuse an image, or the copy for a restore, if they refuse its brick.
+pub fn note_coding(path: &Path, brick: &Path) -> anyhow::Result<()> {
+    if format::Features::read(brick)?.has_fragments { format::note_fragments(path) } else { Ok(()) }
+}
+
 /// Makes a finished image durable.
 pub fn seal(path: &Path) -> anyhow::Result<()> {
     skip_recovery(path)?;

@@ -2,16 +2,20 @@
 
 use super::ImageAt;
 use super::exports::{Chunk, Exports, Request};
+use brickfs_coding::FragmentKey;
+use brickfs_coding::codec::Cells;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{BrickId, Gfid};
 use brickfs_common::snapshot::queries::Shared;
 use brickfs_store::checksums::frozen::{FrozenFile, Outline};
 use brickfs_store::checksums::samples::{SAMPLE_PIECES, Sample};
 use brickfs_store::checksums::{Checksums, PIECE_BYTES};
+use brickfs_store::fragments;
 use brickfs_store::images::paths::{self, Paths};
 use brickfs_store::images::{census, shared};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
+use std::path::Path;
 
 /// Most files in one search for paths.
 pub const PATHS_MAX: usize = 128;
@@ -42,6 +46,8 @@ pub enum Ask {
     Census(Gfid),
     /// What a file shares with the brick's image of this number, from an offset on. A node asks only itself.
     Shared(Gfid, u64, u64),
+    /// Rows of one of the brick's fragments, which all images share. The brick need not have the image. Since cluster version 10.
+    Cells(FragmentKey, Range<u16>),
 }
 
 /// The answer to the `Ask` of the same name.
@@ -53,6 +59,7 @@ pub enum Reply {
     Export(Chunk),
     Census(census::Page),
     Shared(Shared),
+    Cells(Cells),
 }
 
 /// Answers for an image on this node. This waits for the disk.
@@ -72,6 +79,7 @@ pub fn answer(image: &ImageAt, ask: Ask, exports: &Exports) -> Result<Reply, Err
             let base = ImageAt { number, ..image.clone() };
             Reply::Shared(shared::find(&image.path(), &base.path(), &gfid, offset)?)
         }
+        Ask::Cells(key, rows) => Reply::Cells(fragments::read(Path::new(&image.member.path), &key, rows)?),
         Ask::Sample(..) | Ask::Paths(..) => return Err(Errno::EINVAL),
     })
 }

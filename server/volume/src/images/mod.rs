@@ -150,6 +150,16 @@ impl Images {
         })
     }
 
+    /// A brick of this node, whether or not it has its image of a snapshot.
+    fn find_brick(&self, brick: BrickId, number: u64) -> Option<ImageAt> {
+        let volumes: Vec<_> = lock(&self.node.volumes).values().cloned().collect();
+        volumes.into_iter().find_map(|volume| {
+            let mut sets = volume.map.sets.iter().chain(&volume.drained_sets);
+            let (set, member) = sets.find_map(|set| Some((set.id, set.member(brick)?.clone())))?;
+            (member.node == self.node.id).then_some(ImageAt { volume, set, member, number })
+        })
+    }
+
     /// This node's image of a set in the snapshot with this ID.
     pub fn of_snapshot(&self, id: VolumeId, set: SetId) -> Option<ImageAt> {
         self.find_local(|snapshot| snapshot.id == id, |other, _| other == set)
@@ -157,7 +167,10 @@ impl Images {
 
     /// Queues a call to an image on this node. This never blocks.
     pub fn serve(&self, Call { brick, number, ask }: Call) -> BoxFuture<Result<Reply, Stop>> {
-        let image = self.find_local(|snapshot| snapshot.number == number, |_, other| other == brick);
+        let image = match ask {
+            Ask::Cells(..) => self.find_brick(brick, number),
+            _ => self.find_local(|snapshot| snapshot.number == number, |_, other| other == brick),
+        };
         let mut lanes = lock(&self.lanes);
         lanes.retain(|_, (_, places)| places.available_permits() < CALLS_MAX);
         let new_lane = || ((self.node.new_lane)(THREADS), Arc::new(Semaphore::new(CALLS_MAX)));

@@ -11,6 +11,7 @@ use brickfs_set::Stop;
 use brickfs_set::replication::read_check::PART_BYTES_MAX;
 use brickfs_set::replication::repair::{give_up, make_readable};
 use brickfs_store::checksums::DAMAGED;
+use brickfs_store::coded::CODED;
 
 /// After so many repairs for one request, another replica has to serve it.
 const REPAIRS_MAX: u8 = 3;
@@ -45,9 +46,15 @@ pub async fn read_other_images(request: &Request, ran: Ran) -> Ran {
     let (&Fop::Read { object, offset, size, .. }, Some(all)) = (&request.fop, request.volume.world().images()) else {
         return ran;
     };
+    let range = offset..offset.saturating_add(size.into());
+    // All images have holes in place of coded rows. A read of such rows has already tried the other images for the rest.
+    let plain = request.volume.lock().set(object.home)?.store().guard_plain(&object.gfid, range.clone());
+    if matches!(plain, Err(CODED | Errno::EIO)) {
+        return ran;
+    }
     let id = request.volume.lock().map.id;
     let image = all.of_snapshot(id, object.home).ok_or(Stop::UNAVAILABLE)?;
-    let data = images::repair::read(&all, &image, object.gfid, offset..offset.saturating_add(size.into())).await?;
+    let data = images::repair::read(&all, &image, object.gfid, range).await?;
     // The failed reply for the head of a striped file carries its attributes.
     Ok(FopReply { result: Ok(Answer::Data(data)), ..ran.unwrap_or_else(|_| done(request.number())) })
 }

@@ -211,6 +211,7 @@ impl Imaging {
             }
             all.damage.note_stubs(&self.member, site.number).map_err(failed)?;
         }
+        images::note_coding(&path, &self.brick).map_err(failed)?;
         images::seal(&path).map_err(failed)
     }
 

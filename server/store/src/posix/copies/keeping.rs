@@ -64,10 +64,10 @@ pub(super) fn note_name(store: &PosixStore, gfid: &Gfid, dir: &File, name: &[u8]
 
 /// Gives a file that is set aside its former path, once it has no name in the volume. After a failure it stays in `by-id`.
 pub(super) fn restore_path(store: &PosixStore, gfid: &Gfid) {
-    if let Some(doubt) = store.aside.find_unnamed(gfid).transpose()
+    if let Some(shelf) = store.aside.find_unnamed(gfid).transpose()
         && let Some((parent, name)) = store.aside.former_name(gfid)
         && let Err(error) =
-            doubt.and_then(|it| store.aside.give_path(gfid, it, &former_path(store, parent), &name)).map_err(errno)
+            shelf.and_then(|it| store.aside.give_path(gfid, it, &former_path(store, parent), &name)).map_err(errno)
     {
         tracing::warn!(%gfid, "'{}' is set aside without its path: {error}", name.escape_ascii());
     }
