@@ -24,12 +24,12 @@ fn sparse_sample<'a>(stage: &'a Stage<'a>) -> Sample<'a> {
 #[track_caller]
 fn check_usage(stage: &Stage, bytes: usize) -> bool {
     let mut exact_count = 0;
-    for node in 0..3 {
-        let server = stage.cluster.nodes[node].process().and_then(|process| process.server());
+    for (number, node) in stage.cluster.nodes.iter().enumerate().take(3) {
+        let server = node.process().and_then(|process| process.server());
         let usage = server.and_then(|it| it.volume.lock().brick(SetId(0)).map(|engine| engine.store().usage()));
         // Measuring may have been the store call at which the node dies.
-        if let Some((totals, true)) = usage.filter(|_| !stage.cluster.nodes[node].disks.lock().process.is_dead()) {
-            assert_eq!(totals.get(&1).map_or(0, |it| it.bytes), bytes as u64, "on node {node}");
+        if let Some((totals, true)) = usage.filter(|_| !node.disks.lock().process.is_dead()) {
+            assert_eq!(totals.get(&1).map_or(0, |it| it.bytes), bytes as u64, "on node {number}");
             exact_count += 1;
         }
     }
