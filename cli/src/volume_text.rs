@@ -6,8 +6,10 @@ use crate::raft_table::describe_no_majority;
 use crate::snapshot_text::{describe_drained, describe_held};
 use brickfs_admin::clock::date;
 use brickfs_cluster::admin::{VolumeInfo, VolumeStatus};
+use brickfs_cluster::coding::CodingStatus;
 use brickfs_cluster::health::Problem;
 use brickfs_cluster::set_report::{LeftReport, ReplaceReport, SetReport};
+use brickfs_common::coding::Geometry;
 use brickfs_common::health::Cause;
 use std::fmt::Write as _;
 
@@ -22,7 +24,12 @@ pub fn describe_volume(info: &VolumeInfo) -> String {
     let _ = writeln!(text, "Volume ID: {}", info.id);
     let _ = writeln!(text, "Status: {}", info.status);
     let groups = count / replica / stripe;
+    let code = info.coding.as_deref().and_then(Geometry::parse);
     let _ = match stripe {
+        _ if let Some(code) = code => {
+            let groups = count / u64::from(code.width());
+            writeln!(text, "Number of Bricks: {groups} x ({} + {}) = {count}", code.data(), code.parity())
+        }
         1 if replica > 1 => writeln!(text, "Number of Bricks: {groups} x {replica} = {count}"),
         _ => writeln!(text, "Number of Bricks: {groups} x {stripe} x {replica} = {count}"),
     };
@@ -34,7 +41,8 @@ pub fn describe_volume(info: &VolumeInfo) -> String {
     }
     let _ = writeln!(text, "Bricks:");
     for (i, brick) in info.bricks.iter().enumerate() {
-        let group = if stripe > 1 { format!("group {}, ", u64::from(brick.set.0) / stripe) } else { String::new() };
+        let sets = code.map(|code| u64::from(code.sets_per_group())).or((stripe > 1).then_some(stripe));
+        let group = sets.map_or_else(String::new, |sets| format!("group {}, ", u64::from(brick.set.0) / sets));
         let _ = writeln!(text, "Brick{}: {}:{} ({group}set {})", i + 1, brick.node, brick.path, brick.set);
     }
     if !info.options.is_empty() {
@@ -66,6 +74,7 @@ pub fn describe_status(status: &VolumeStatus) -> String {
     if !status.sets.is_empty() {
         text.push_str(&describe_sets(&status.sets, &status.problems));
     }
+    text.extend(status.coding.as_ref().map(describe_coding));
     text.push_str(&describe_no_majority(status.no_majority.as_ref()));
     text.extend(status.broken_paths.iter().map(crate::path_text::describe_broken_path));
     let is_new = |problem: &Problem| !matches!(problem.cause, Cause::NoMajority | Cause::BrokenPath | Cause::Stopped);
@@ -98,6 +107,19 @@ pub fn describe_status(status: &VolumeStatus) -> String {
         }
     }
     text + &describe_held(&status.name, &status.held_space) + &describe_drained(&status.drained)
+}
+
+fn describe_coding(CodingStatus { code, on, coded_bytes, waiting_bytes, failures_left }: &CodingStatus) -> String {
+    let coded = coded_bytes.map_or("not counted yet".to_owned(), size);
+    match on {
+        true => {
+            let waiting = size(*waiting_bytes);
+            format!(
+                "Erasure code {code}: coded: {coded}; waiting: {waiting}; further bricks that may fail: {failures_left}\n"
+            )
+        }
+        false => format!("Erasure code {code} is off: still coded: {coded}\n"),
+    }
 }
 
 /// A line for each set, and one for each brick that is not in sync, or is held.
@@ -188,6 +210,7 @@ mod tests {
             broken_paths: Vec::new(),
             held_space: Vec::new(),
             drained: Vec::new(),
+            coding: None,
         };
         let text = describe_status(&status);
         assert!(text.contains("1    degraded  7      n1:/b    1 of 2   0            1\n"), "{text}");
@@ -215,6 +238,7 @@ mod tests {
             replica: 2,
             stripe: 1,
             block_bytes: None,
+            coding: None,
             generation: 1,
             bricks: Vec::new(),
             options: std::collections::BTreeMap::new(),

@@ -42,6 +42,14 @@ pub enum AdminCall {
         force: bool,
         bricks: Vec<String>,
     },
+    /// Creates an erasure-coded volume. Since admin version 6.
+    VolumeCreateDispersed {
+        name: String,
+        disperse: u16,
+        redundancy: Option<u16>,
+        force: bool,
+        bricks: Vec<String>,
+    },
     /// Begins an adoption on the node of its directory, or finds the same one running there.
     VolumeAdopt {
         order: AdoptOrder,
@@ -342,7 +350,7 @@ impl AdminCall {
             AdminCall::VolumeAddBrick { .. } | AdminCall::VolumeRemoveBrick { .. } => true,
             AdminCall::VolumeRebalance { .. } | AdminCall::VolumeScrub { .. } => true,
             AdminCall::Snapshot { order, .. } => !matches!(order, SnapshotOrder::List {}),
-            AdminCall::Mirror { .. } => true,
+            AdminCall::Mirror { .. } | AdminCall::VolumeCreateDispersed { .. } => true,
             AdminCall::MirrorInfo { .. } => false,
             AdminCall::VolumeQuota { order, .. } => !matches!(order, QuotaOrder::List { .. }),
             AdminCall::VolumeScrubStatus { .. } | AdminCall::VolumeScrubAccept { .. } => false,

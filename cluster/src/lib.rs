@@ -7,6 +7,7 @@ pub mod admin;
 pub mod backup;
 pub mod ca_rotation;
 pub mod client_paths;
+pub mod coding;
 pub mod command;
 pub mod heal_report;
 pub mod health;

@@ -4,6 +4,7 @@
 use crate::resize_report::{Operation, ResizeState};
 use brickfs_common::cluster::elastic::{Amount, Skipped, Survey};
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
+use brickfs_common::coding::Geometry;
 use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_common::snapshot::space::HeldSpace;
 use brickfs_common::volume_spec::reserve_percent;
@@ -155,13 +156,21 @@ fn retained_bytes(set: &SetMap, survey: &Survey, held: &[HeldSpace]) -> u64 {
     scale(outgoing.bytes, shared.unwrap_or(0), stored)
 }
 
-/// Combines the sets' surveys into a plan. `leaving` is empty for a rebalance.
+/// What each disk of a set stores of an amount of data. With a code, it has its share of the whole group's data instead.
+fn on_disk(map: &VolumeMap, set: &SetMap, code: Option<Geometry>, bytes: impl Fn(&SetMap) -> u64) -> u64 {
+    let Some(code) = code else { return bytes(set) };
+    let group = map.live_sets().filter(|it| it.id.0 / code.sets_per_group() == set.id.0 / code.sets_per_group());
+    group.map(bytes).fold(0, u64::saturating_add) / u64::from(code.data())
+}
+
+/// Combines the sets' surveys into a plan. `leaving` is empty for a rebalance, and `code` is the volume's while coding is on.
 pub fn compute_plan(
     map: &VolumeMap,
     leaving: &BTreeSet<SetId>,
     surveys: &BTreeMap<SetId, Survey>,
     disks: &Disks,
     held: &[HeldSpace],
+    code: Option<Geometry>,
 ) -> ResizePlan {
     let incoming = |set: SetId| -> Amount { surveys.values().filter_map(|from| from.moves.get(&set)).copied().sum() };
     let outgoing = |set: SetId| -> Amount { surveys.get(&set).iter().flat_map(|it| it.moves.values().copied()).sum() };
@@ -177,8 +186,8 @@ pub fn compute_plan(
                 *inodes_left.entry(disk.key()).or_insert(free.into()) -= taken;
             }
             let (arriving, freed) = flows.entry(disk.key()).or_default();
-            *arriving = arriving.saturating_add(incoming(set.id).bytes);
-            *freed = freed.saturating_add(outgoing(set.id).bytes - retained(set));
+            *arriving = arriving.saturating_add(on_disk(map, set, code, |set| incoming(set.id).bytes));
+            *freed = freed.saturating_add(on_disk(map, set, code, |set| outgoing(set.id).bytes - retained(set)));
         }
     }
     let reserve = reserve_percent(&map.options);
@@ -275,8 +284,14 @@ mod tests {
         let moves = [(SetId(1), amount(300)), (SetId(2), amount(300))].into();
         let surveys = [(SetId(0), Survey { stored: Amount { files: 2, bytes: 600 }, moves, ..Survey::default() })];
         let missing = |disks: [Disk; 3]| -> Vec<u64> {
-            let plan =
-                compute_plan(&map_of(&[1; 3]), &[SetId(0)].into(), &surveys.clone().into(), &by_brick(&disks), &[]);
+            let plan = compute_plan(
+                &map_of(&[1; 3]),
+                &[SetId(0)].into(),
+                &surveys.clone().into(),
+                &by_brick(&disks),
+                &[],
+                None,
+            );
             assert_eq!((plan.to_move.bytes, plan.sets[0].stored_after), (600, Amount::default()));
             assert_eq!(plan.fits, plan.sets.iter().all(|set| set.missing_bytes == 0));
             plan.sets.iter().map(|set| set.missing_bytes).collect()
@@ -284,5 +299,12 @@ mod tests {
         assert_eq!(missing([disk(0, 1000, 0), disk(1, 1000, 310), disk(2, 1000, 309)]), [0, 0, 1]);
         assert_eq!(missing([disk(0, 1000, 0), disk(1, 1000, 500), disk(1, 1000, 500)]), [0, 110, 110]);
         assert_eq!(missing([disk(0, 1000, 50); 3]), [0, 0, 0], "the source frees what the others take");
+    }
+
+    #[test]
+    fn coded_data_is_planned_with_its_share_on_every_disk_of_the_group() {
+        let (map, bytes) = (map_of(&[1; 4]), |set: &SetMap| [400, 0, 40, 80][usize::from(set.id.0)]);
+        let planned = |code| Vec::from_iter(map.sets.iter().map(|set| on_disk(&map, set, code, bytes)));
+        assert_eq!((planned(None), planned(Geometry::new(4, 2))), (vec![400, 0, 40, 80], vec![100, 100, 30, 30]));
     }
 }

@@ -122,6 +122,9 @@ pub struct VolumeState {
     /// Its erasure code, from cluster version 10. Once set, it stays set, because files may still have coded data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coding: Option<Coding>,
+    /// The bricks that may lack fragments, each with the number of commands before it was listed (`coding`).
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub rebuilding: BTreeMap<BrickId, u64>,
 }
 
 impl ClusterState {
@@ -216,6 +219,7 @@ impl VolumeState {
             restore_skips: Default::default(),
             missed_restore: Default::default(),
             coding: None,
+            rebuilding: Default::default(),
         }
     }
 
@@ -243,11 +247,17 @@ impl VolumeState {
             || self.pending_quotas != other.pending_quotas
             || self.drained_sets != other.drained_sets
             || self.coding != other.coding
+            || self.rebuilding != other.rebuilding
+            || self.coding.is_some() && self.scrub != other.scrub
     }
 
     /// Its type as `volume info` prints it.
     pub fn type_name(&self) -> &'static str {
-        volume_spec::type_name(self.members().count(), self.replica, self.stripe)
+        match self.coding.filter(|coding| coding.is_on) {
+            Some(coding) if self.members().count() > coding.geometry.width().into() => "Distributed-Disperse",
+            Some(_) => "Disperse",
+            None => volume_spec::type_name(self.members().count(), self.replica, self.stripe),
+        }
     }
 }
 

@@ -33,6 +33,9 @@ pub struct VolumeInfo {
     /// The block size of a striped volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub block_bytes: Option<u64>,
+    /// The numbers of data and parity bricks while erasure coding is on, such as `4+2`. Since admin version 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coding: Option<String>,
     /// Generation of its layout.
     pub generation: u64,
     /// Its bricks in order.
@@ -94,6 +97,9 @@ pub struct VolumeStatus {
     /// The removed sets that still serve snapshots. Since admin version 4.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub drained: Vec<DrainedSet>,
+    /// Its erasure coding. Since admin version 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub coding: Option<crate::coding::CodingStatus>,
 }
 
 /// How one brick is.
@@ -168,6 +174,7 @@ impl From<&VolumeState> for VolumeInfo {
             replica: volume.replica,
             stripe: volume.stripe,
             block_bytes: volume.map.stripes.map(|stripes| stripes.block_bytes),
+            coding: volume.coding.filter(|it| it.is_on).map(|it| it.geometry.to_string()),
             generation: volume.map.layout.generation,
             bricks: sets.flat_map(|set| set.members.iter().map(|member| brick_of(set.id, member))).collect(),
             options: volume.map.options.clone(),

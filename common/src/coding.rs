@@ -2,6 +2,7 @@
 
 use crate::cluster::map::{MemberMap, SetMap, VolumeMap};
 use crate::ids::SetId;
+use crate::scrub::damage::Mark;
 use crate::volume_spec::REPLICA_MAX;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -61,6 +62,26 @@ impl Geometry {
         Geometry::new(data.parse().ok()?, parity.parse().ok()?).filter(|geometry| geometry.to_string() == text)
     }
 
+    /// The code with so many bricks in a group, of which so many are parity. Without that number, it is the code whose data
+    /// bricks are a power of two. The error names the nearest codes that are possible.
+    pub fn of_group(width: u16, parity: Option<u16>) -> Result<Geometry, String> {
+        let mut all =
+            Vec::from_iter((1..=DATA_MAX).flat_map(|data| (1..data).filter_map(move |it| Geometry::new(data, it))));
+        let fits = |it: &&Geometry| parity.map_or(it.data.is_power_of_two(), |parity| u16::from(it.parity) == parity);
+        if let Some(found) = all.iter().filter(|it| u16::from(it.width()) == width).find(fits) {
+            return Ok(*found);
+        }
+        let distance = |it: &Geometry| {
+            let lacks = parity.map_or(0, |parity| u32::from(parity.abs_diff(it.parity.into())));
+            (u32::from(width.abs_diff(it.width().into())) + lacks, lacks, it.width())
+        };
+        all.sort_by_key(distance);
+        let [first, second, third] =
+            [0, 1, 2].map(|at| format!("'disperse {} redundancy {}'", all[at].width(), all[at].parity));
+        let given = parity.map_or(" without a redundancy".to_owned(), |parity| format!(" with redundancy {parity}"));
+        Err(format!("disperse {width}{given} is not possible: the nearest shapes are {first}, {second} and {third}"))
+    }
+
     /// The same code with smaller cells and segments, with which tests need less data.
     pub fn with_sizes(self, cell_bytes: u32, segment_rows: u16) -> Option<Geometry> {
         let is_valid = cell_bytes.is_power_of_two()
@@ -92,6 +113,12 @@ impl Geometry {
     /// The number of consecutive sets that form a group.
     pub fn sets_per_group(self) -> u16 {
         u16::from(self.width()) / self.replicas()
+    }
+
+    /// The file data that fits where a set has room for so much plain data.
+    pub fn capacity(self, plain_bytes: u64) -> u64 {
+        let coded = u128::from(plain_bytes) * u128::from(self.data) / u128::from(self.sets_per_group());
+        coded.try_into().unwrap_or(u64::MAX)
     }
 
     /// The size of a cell.
@@ -146,9 +173,40 @@ impl Coding {
     pub const IDLE_MS: u64 = 60_000;
 }
 
+/// What a brick reports about erasure coding.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BrickCoding {
+    /// Its file system has no room for row maps in its extended attributes.
+    pub has_small_xattrs: bool,
+    /// It may have fragments from before it was opened.
+    pub has_coded: bool,
+    /// The cells in its fragments, once it has counted them.
+    pub fragment_bytes: Option<u64>,
+    /// The cells that its unfinished scrub has verified.
+    pub scrubbing_bytes: u64,
+    /// The plain data that it has yet to code, if it is a primary.
+    pub waiting_bytes: u64,
+    /// It has found that fragments are missing or damaged, and has not restored them all.
+    pub is_incomplete: bool,
+    /// The number of its fragments that cannot be restored although all bricks of the group answer.
+    pub lost_count: usize,
+    /// The segments of the first of those, each with the set of its file.
+    pub lost: Vec<(SetId, Mark)>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_impossible_group_is_refused_with_the_nearest_shapes() {
+        let shape = |width, parity| Geometry::of_group(width, parity).map(|it| it.to_string());
+        assert_eq!([shape(6, Some(2)), shape(6, None), shape(3, None)], ["4+2", "4+2", "2+1"].map(|it| Ok(it.into())));
+        let refusal = shape(11, Some(3)).unwrap_err();
+        assert!(refusal.contains("shapes are 'disperse 12 redundancy 3', 'disperse 10 redundancy 2'"), "{refusal}");
+        assert!(shape(7, None).is_err() && shape(0, Some(0)).is_err() && shape(u16::MAX, Some(u16::MAX)).is_err());
+    }
 
     #[test]
     fn a_code_needs_replica_sets_that_survive_as_many_losses() {

@@ -40,6 +40,10 @@ pub enum JobKind {
     Checksums,
     /// Looks after the parts of striped files.
     StripeParts,
+    /// Turns idle data into erasure-coded fragments, or back.
+    Coding,
+    /// Restores the fragments that a brick lacks.
+    Rebuild,
     /// Reported by a node of a later release.
     #[serde(other)]
     Other,
@@ -62,6 +66,8 @@ impl JobKind {
             JobKind::SnapshotSpace => "snapshot-space",
             JobKind::Checksums => "checksums",
             JobKind::StripeParts => "stripe-parts",
+            JobKind::Coding => "coding",
+            JobKind::Rebuild => "rebuild",
             JobKind::Other => "other",
         }
     }

@@ -9,7 +9,7 @@ use std::fmt;
 /// Between nodes.
 pub const PEER_VERSIONS: Versions = Versions { min: 1, max: 6 };
 /// Between `brickctl` and `brickd`.
-pub const ADMIN_VERSIONS: Versions = Versions { min: 1, max: 5 };
+pub const ADMIN_VERSIONS: Versions = Versions { min: 1, max: 6 };
 /// Between a mount and `brickd`.
 pub const MOUNT_VERSIONS: Versions = Versions { min: 1, max: PROTOCOL_VERSION };
 /// From this cluster version on, every node understands the steps, payloads and calls that release 0.3.0 adds.

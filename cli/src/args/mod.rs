@@ -5,6 +5,7 @@ mod adopt;
 mod bricks;
 mod client;
 mod containers;
+mod create;
 mod csi;
 mod doctor;
 mod heal;
@@ -25,6 +26,7 @@ pub use adopt::Adopt;
 pub use bricks::{ReplaceBrick, ResetBrick};
 pub use client::ClientCommand;
 pub use containers::{ContainerArgs, ContainerCommand, ImageArgs, ImageCommand};
+pub use create::Create;
 pub use csi::{CsiCommand, CsiManifest, CsiPlugin};
 pub use doctor::DoctorArgs;
 pub use heal::HealWhat;
@@ -142,28 +144,7 @@ pub enum Group {
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
     /// Create a volume; without --start it stays stopped until 'volume start'
-    Create {
-        /// Name of the new volume
-        name: String,
-        /// Replica count, 1 to 5; every R consecutive bricks form one replica set and must be on different nodes
-        #[arg(long, default_value_t = 1, value_name = "R")]
-        replica: u16,
-        /// Stripe count, 1 to 32; every S consecutive replica sets form one stripe group, over which a large file is spread
-        #[arg(long, default_value_t = 1, value_name = "S")]
-        stripe: u16,
-        /// Block size of a striped volume, a multiple of 64KiB up to 64MiB; 1MiB if not given
-        #[arg(long, value_name = "SIZE", value_parser = brickfs_common::stripes::parse_block_size)]
-        block_size: Option<u64>,
-        /// Allow bricks on the root file system or on one with unsafe settings (two replicas on one node are never allowed)
-        #[arg(long)]
-        force: bool,
-        /// Start the volume too
-        #[arg(long)]
-        start: bool,
-        /// The bricks in order, each as NODE:/PATH; the last path component is created
-        #[arg(required = true, value_name = "BRICK")]
-        bricks: Vec<String>,
-    },
+    Create(Create),
     /// Turn an existing directory, or a brick of a replicated GlusterFS volume, into a volume without copying it
     Adopt(Adopt),
     /// Show on which bricks the data of a file is stored

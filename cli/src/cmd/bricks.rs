@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 use brickfs_admin::{Door, call, unexpected};
 use brickfs_cluster::admin::{AdminCall, AdminResult, VolumeStatus};
 use brickfs_cluster::health::Problem;
+use brickfs_common::coding::Geometry;
 use brickfs_common::health::Cause;
 use brickfs_common::jobs::JobKind;
 use std::time::{Duration, Instant};
@@ -126,10 +127,12 @@ fn progress_of(status: &VolumeStatus, brick: &str, age: Duration) -> Progress {
     let what = match (&report.error, is_copied) {
         (Some(_), _) if age < OPENS_WITHIN => "is being opened".to_owned(),
         (Some(error), _) => format!("is waiting: {error}"),
-        (None, true) => match [Cause::JobFailing, Cause::ImagesMissing].map(|it| find_problem(status, brick, it)) {
-            [Some(failure), _] => format!("is waiting: {}", failure.message),
-            [None, Some(images)] => format!("is catching up ({})", images.message),
-            [None, None] => "is catching up".to_owned(),
+        (None, true) => match [Cause::JobFailing, Cause::ImagesMissing, Cause::Rebuilding]
+            .map(|it| find_problem(status, brick, it))
+        {
+            [Some(failure), ..] => format!("is waiting: {}", failure.message),
+            [None, Some(lack), _] | [None, None, Some(lack)] => format!("is catching up ({})", lack.message),
+            [None, None, None] => "is catching up".to_owned(),
         },
         (None, false) => return Progress::Idle,
     };
@@ -156,6 +159,13 @@ fn is_healing_images(door: &Door, name: &str, brick: &str) -> bool {
     report.jobs.iter().any(|it| it.brick == brick && it.status.kind == JobKind::ImageHeal && !it.status.failing)
 }
 
+/// Whether a problem concerns a set in the erasure-coded group of a brick.
+fn is_of_group(status: &VolumeStatus, brick: &str, problem: &Problem) -> bool {
+    let sets = status.coding.as_ref().and_then(|it| Geometry::parse(&it.code)).map_or(1, Geometry::sets_per_group);
+    let own = status.bricks.iter().find(|it| format!("{}:{}", it.node, it.path) == brick).map(|it| it.set.0 / sets);
+    own == problem.set.map(|set| set.0 / sets)
+}
+
 fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> anyhow::Result<()> {
     let brick = &normalise(brick);
     let start = Instant::now();
@@ -175,6 +185,17 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
         };
         heard_at = Instant::now();
         let (what, left) = match progress_of(&status, brick, start.elapsed()) {
+            Progress::InSync if find_problem(&status, brick, Cause::Rebuilding).is_some() => {
+                // The operator has to act, for example by replacing a further brick.
+                let stuck = status
+                    .problems
+                    .iter()
+                    .find(|it| it.cause == Cause::TooFewFragments && is_of_group(&status, brick, it));
+                if let Some(stuck) = stuck.or(find_problem(&status, brick, Cause::JobFailing)) {
+                    bail!("{brick} is in sync, but cannot be rebuilt yet: {}: {}", stuck.describe(), stuck.fix);
+                }
+                ("has the replicated data, and is rebuilding its fragments".to_owned(), None)
+            }
             Progress::InSync => {
                 let Some(missing) = find_problem(&status, brick, Cause::ImagesMissing) else { return Ok(()) };
                 stalled_since = stalled_since.filter(|_| !is_healing_images(door, name, brick));
@@ -255,6 +276,7 @@ mod tests {
             broken_paths: Vec::new(),
             held_space: Vec::new(),
             drained: Vec::new(),
+            coding: None,
         };
         assert_eq!(progress_of(&status, "n1:/a", Duration::ZERO), Progress::InSync);
         assert_eq!(progress_of(&status, "n1:/b", Duration::ZERO), Progress::OnItsWay("is catching up".into(), Some(7)));

@@ -1,6 +1,6 @@
 //! `brickctl volume`: each command is one call to `brickd` and the printing of its answer.
 
-use crate::args::{Format, Global, VolumeCommand};
+use crate::args::{Create, Format, Global, VolumeCommand};
 use crate::cmd::activity;
 use crate::cmd::all_volumes;
 use crate::cmd::bricks;
@@ -19,11 +19,7 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
     let door = discovery::door_of(global)?;
     let ask = |request: AdminCall| call(&door, &request);
     match command {
-        &VolumeCommand::Create { ref name, replica, stripe, block_size: block_bytes, force, start, ref bricks } => {
-            let (name, bricks) = (name.clone(), bricks.clone());
-            let request = AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks };
-            create(global, &door, &request, start)?;
-        }
+        VolumeCommand::Create(order) => create(global, &door, &create_request(order), order.start)?,
         VolumeCommand::Adopt(order) => return super::adopt::run(global, &door, order),
         VolumeCommand::Locate { name, path } => return super::locate::run(global, &door, name, path),
         VolumeCommand::Start { name } => start(global, ask(AdminCall::VolumeStart { name: name.clone() })?)?,
@@ -137,6 +133,15 @@ fn reset_text(name: &str, set: u16, from: &str) -> String {
         "Set {set} of volume '{name}' continues with the data on {from}. Its other bricks are emptied, and changes \
          that only they hold are lost, even acknowledged ones."
     )
+}
+
+fn create_request(order: &Create) -> AdminCall {
+    let Create { name, replica, stripe, block_size: block_bytes, disperse, redundancy, force, bricks, .. } =
+        order.clone();
+    match disperse {
+        Some(disperse) => AdminCall::VolumeCreateDispersed { name, disperse, redundancy, force, bricks },
+        None => AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks },
+    }
 }
 
 fn create(global: &Global, door: &Door, request: &AdminCall, must_start: bool) -> anyhow::Result<()> {

@@ -26,7 +26,7 @@ pub fn respell_operands(global: &Global, group: &mut Group) -> anyhow::Result<()
         VolumeCommand::Get { key: Some(key), .. } | VolumeCommand::Reset { key: Some(key), .. } => {
             return options::respell(key, None);
         }
-        VolumeCommand::Create { bricks, .. } => bricks.iter_mut().collect(),
+        VolumeCommand::Create(order) => order.bricks.iter_mut().collect(),
         VolumeCommand::AddBrick(order) => order.bricks.iter_mut().collect(),
         VolumeCommand::RemoveBrick(order) => order.words.iter_mut().collect(),
         VolumeCommand::ReplaceBrick(order) => order.new.iter_mut().chain([&mut order.old]).collect(),

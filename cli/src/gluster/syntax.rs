@@ -100,7 +100,6 @@ fn translate_option(option: &str) -> Result<String, &'static str> {
     match option.split('=').next().unwrap_or_default() {
         "--mode" if option == "--mode=script" => Ok("-y".to_owned()),
         "--xml" => Err("there is no XML output: use '-o json'"),
-        "--disperse" => Err(DISPERSE),
         "--arbiter" => Err(ARBITER),
         _ => Ok(option.to_owned()),
     }

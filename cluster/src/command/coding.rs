@@ -4,28 +4,25 @@
 //! None ── coding 4+2 ──▶ on ◀── coding 4+2, coding off ──▶ off
 //! ```
 //!
-//! A fragment is found by the position of its brick in a group, and nothing rebuilds a lost one or carries it into an image.
-//! So `check_command` refuses whatever would empty a brick, change the bricks or their order, or copy coded files as holes.
-//! That also holds after `coding off`, because the cluster state does not know when the last row has been thawed.
+//! A fragment is found by the position of its brick in a group. So groups come and go only as a whole, and a new brick inherits
+//! the position of the old one. That also holds after `coding off`, because the cluster state does not know when the last row
+//! has been thawed.
 
-use super::mirror::MirrorAction;
-use super::snapshot::SnapshotAction;
 use super::snapshot_restore::is_changing;
-use super::spare::SpareAction;
-use super::volume::volume_mut;
-use super::{Command, Refusal};
-use crate::mirror::Role;
-use crate::snapshot::schedule::Retention;
-use crate::spares::brick_name;
+use super::volume::{by_id_mut, follow_options, volume_mut};
+use super::{Command, CreateVolume, Refusal, ResizeAction};
+use crate::coding::{Group, delays_join};
 use crate::state::{ClusterState, VolumeState};
+use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::coding::{Coding, Geometry};
-use brickfs_common::ids::VolumeId;
-use brickfs_common::membership::transition::SetChange;
-use brickfs_common::quota::QuotaAction;
+use brickfs_common::ids::{BrickId, SetId, VolumeId};
+use brickfs_common::membership::set;
 use brickfs_common::volume_spec::{
     BadOption, CHECKSUMS, READ_CHECK, ReadCheck, check_option, has_checksums, read_check_of, shorten,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 /// The option that takes a geometry, or `off`.
 pub const CODING: &str = "coding";
@@ -39,20 +36,8 @@ const IDLE_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[allow(missing_docs)] // each variant is its text
 pub enum Feature {
-    #[error("snapshots")]
-    Snapshots,
-    #[error("mirrors")]
-    Mirrors,
-    #[error("quotas")]
-    Quotas,
-    #[error("add-brick, remove-brick or rebalance")]
-    Resizing,
     #[error("another replica count")]
     ReplicaCount,
-    #[error("replace-brick or spares")]
-    Replacement,
-    #[error("reset-brick or reset-set")]
-    Reset,
     #[error("'checksums off'")]
     ChecksumsOff,
     #[error("read-check")]
@@ -63,7 +48,7 @@ pub enum Feature {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[allow(missing_docs)] // the messages explain the variants and their fields
 pub enum CodingRefusal {
-    #[error("volume '{0}' may have erasure-coded data, which does not support {1} yet: copy its files to a new volume")]
+    #[error("volume '{0}' may have erasure-coded data, which does not support {1}: copy its files to a new volume")]
     Unsupported(String, Feature),
     #[error("volume '{0}' has the erasure code {1}, which cannot change: give that, or copy its files to a new volume")]
     OtherGeometry(String, String),
@@ -73,13 +58,15 @@ pub enum CodingRefusal {
     Striped(String),
     #[error("volume '{name}' has replica count {count}, but coding {geometry} needs {needed}: create a volume with --replica {needed}", needed = .geometry.replicas())]
     ReplicaCount { name: String, count: u16, geometry: Geometry },
-    #[error("bricks have been removed from volume '{0}', so it cannot be erasure-coded: create a new volume")]
+    #[error(
+        "volume '{0}' has lost a part of a group to remove-brick, so it cannot have this erasure code: create a new volume"
+    )]
     RetiredSet(String),
-    #[error("volume '{name}' has {bricks} bricks, but coding {geometry} needs a multiple of {width}: add bricks first", width = .geometry.width())]
+    #[error("coding {geometry} needs whole groups of {width} bricks in volume '{name}', and {bricks} is not a multiple of that", width = .geometry.width())]
     PartOfGroup { name: String, bricks: usize, geometry: Geometry },
     #[error(
-        "volume '{name}' has {count} bricks of one group on node '{node}', but coding {geometry} survives the loss of only \
-         {parity}: move bricks to other nodes with 'brickctl volume replace-brick'",
+        "a group of volume '{name}' cannot have {count} bricks on node '{node}', because coding {geometry} survives the loss of \
+         only {parity}: use bricks on other nodes",
         parity = .geometry.parity()
     )]
     CrowdedNode { name: String, node: String, count: usize, geometry: Geometry },
@@ -88,23 +75,16 @@ pub enum CodingRefusal {
          'brickctl volume status {0}'"
     )]
     Changing(String),
-    #[error(
-        "volume '{0}' may still take back the replaced brick {1}: wait until it is no longer needed, or give it up with \
-         'brickctl volume replace-brick {0} {1} --stop'"
-    )]
-    FormerBrick(String, String),
     #[error("erasure coding needs checksums: run 'brickctl volume set {0} checksums on' first")]
     NoChecksums(String),
     #[error("erasure coding does not support read-check: run 'brickctl volume reset {0} read-check' first")]
     HasReadCheck(String),
-    #[error("erasure coding does not support snapshots yet: delete those that 'brickctl snapshot list {0}' shows")]
-    HasSnapshots(String),
-    #[error("erasure coding does not support snapshots yet: set all counts of 'brickctl snapshot schedule {0}' to 0")]
-    HasSchedule(String),
-    #[error("erasure coding does not support mirrors yet: run 'brickctl mirror remove {0}' first")]
-    HasMirror(String),
-    #[error("erasure coding does not support quotas yet: remove those that 'brickctl volume quota {0} list' shows")]
-    HasQuotas(String),
+    #[error("volume '{0}' is erasure-coded, so bricks can only be removed in whole groups: also give {1}")]
+    RestOfGroup(String, String),
+    #[error("the new brick does not have all its fragments yet")]
+    AwaitsFragments,
+    #[error("the brick has left its set, or has got another disk")]
+    RebuildOutdated,
 }
 
 /// Refuses a feature if the volume may have coded data.
@@ -117,43 +97,105 @@ pub fn check_supported(volume: &VolumeState, feature: Feature) -> Result<(), Cod
 
 /// Runs before every command.
 pub(super) fn check_command(state: &ClusterState, command: &Command) -> Result<(), CodingRefusal> {
-    let used = feature_of(state, command).and_then(|(id, feature)| Some((state.volume_by_id(id)?, feature)));
-    used.map_or(Ok(()), |(volume, feature)| check_supported(volume, feature))
+    let coded = |id: VolumeId| state.volume_by_id(id).filter(|volume| volume.coding.is_some());
+    let check = |id, feature| coded(id).map_or(Ok(()), |volume| check_supported(volume, feature));
+    match command {
+        Command::SetOption { name, key, value } => match state.volumes.get(name).zip(feature_of_option(key, value)) {
+            Some((volume, feature)) => check_supported(volume, feature),
+            None => Ok(()),
+        },
+        Command::AddReplicas(add) => check(add.volume, Feature::ReplicaCount),
+        Command::RemoveReplicas(remove) => check(remove.volume, Feature::ReplicaCount),
+        Command::Resize(resize) => match (&resize.action, coded(resize.volume)) {
+            (ResizeAction::Start { leaving, .. } | ResizeAction::Force { leaving, .. }, Some(volume)) => {
+                check_leaving(volume, leaving)
+            }
+            _ => Ok(()),
+        },
+        Command::ChangeSet(it)
+            if coded(it.set.volume).is_some_and(|volume| delays_join(volume, it.set.set, &it.change)) =>
+        {
+            Err(CodingRefusal::AwaitsFragments)
+        }
+        _ => Ok(()),
+    }
 }
 
-/// The unsupported feature that a command uses, with its volume. No match here has a wildcard that allows a command, so a
-/// new command is either refused or needs a decision.
-fn feature_of(state: &ClusterState, command: &Command) -> Option<(VolumeId, Feature)> {
-    match command {
-        Command::SetOption { name, key, value } => {
-            let feature = feature_of_option(key, value)?;
-            Some((state.volumes.get(name)?.map.id, feature))
+/// Runs after every command, and lists the bricks that have entered a set or have got another disk. New groups are empty.
+pub(super) fn follow(old: &ClusterState, new: &mut ClusterState) {
+    for (name, volume) in new.volumes.iter_mut().filter(|(_, volume)| volume.coding.is_some()) {
+        let Some(before) = old.volumes.get(name).filter(|before| !Arc::ptr_eq(before, volume)) else { continue };
+        let mut rebuilding = BTreeMap::new();
+        for (was, set) in before.map.sets.iter().zip(&volume.map.sets) {
+            for MemberMap { brick, incarnation, .. } in set.bricks() {
+                // The restore of a snapshot gives the volume another ID, and every brick another incarnation on the same disk.
+                let is_new = before.map.id == volume.map.id
+                    && was.member(*brick).is_none_or(|it| it.incarnation != *incarnation);
+                let since = if is_new { Some(old.applied) } else { volume.rebuilding.get(brick).copied() };
+                rebuilding.extend(since.map(|since| (*brick, since)));
+            }
         }
-        Command::Snapshot { volume, action, .. } => uses_snapshots(action).then_some((*volume, Feature::Snapshots)),
-        Command::Mirror { action: MirrorAction::Remove { .. } | MirrorAction::Release {}, .. } => None,
-        Command::Mirror { volume, .. } => Some((*volume, Feature::Mirrors)),
-        Command::Quota { action: QuotaAction::Remove { .. } | QuotaAction::Retag, .. } => None,
-        Command::Quota { volume, .. } | Command::ReattachQuota { volume, .. } => Some((*volume, Feature::Quotas)),
-        Command::Resize(resize) => Some((resize.volume, Feature::Resizing)),
-        Command::AddReplicas(add) => Some((add.volume, Feature::ReplicaCount)),
-        Command::RemoveReplicas(remove) => Some((remove.volume, Feature::ReplicaCount)),
-        Command::ReplaceBrick(replace) => Some((replace.old.volume, Feature::Replacement)),
-        Command::Spare(action) => replaces_in(action).map(|volume| (volume, Feature::Replacement)),
-        Command::RenewBrick(at) => Some((at.volume, Feature::Reset)),
-        Command::ChangeSet(it) => empties_bricks(&it.change).then_some((it.set.volume, Feature::Reset)),
-        // A reset never turns checksums off, and the default of read-check is off.
-        Command::ResetOption { .. } => None,
-        // A node that has bricks cannot be removed from the cluster.
-        Command::RemoveNode { .. } => None,
-        Command::CreateVolume(_) | Command::CreateWithBlockSize { .. } | Command::GiveUpCreate { .. } => None,
-        Command::StartVolume { .. } | Command::StopVolume { .. } | Command::DeleteVolume { .. } => None,
-        Command::NodeLost(_) | Command::EndReplace(_) | Command::Scrub { .. } => None,
-        Command::AddToken(_) | Command::AddNode(_) | Command::RenameNode { .. } | Command::SetAddresses { .. } => None,
-        Command::RenewCertificate(_) | Command::RotateCa(_) | Command::DropEnded { .. } => None,
-        Command::SetSupports { .. } | Command::RaiseVersion { .. } | Command::SetLockKey(_) => None,
-        Command::AddClient(_) | Command::AddScraper(_) | Command::RemoveClient { .. } => None,
-        Command::RenewClient(_) | Command::ExtendClient(_) => None,
+        if rebuilding != volume.rebuilding {
+            Arc::make_mut(volume).rebuilding = rebuilding;
+        }
     }
+}
+
+pub(super) fn end_rebuild(state: &mut ClusterState, id: VolumeId, brick: BrickId, since: u64) -> Result<(), Refusal> {
+    let listed = by_id_mut(state, id)?.rebuilding.remove(&brick);
+    if listed == Some(since) { Ok(()) } else { Err(CodingRefusal::RebuildOutdated.into()) }
+}
+
+/// Refuses the removal of a part of a group.
+pub fn check_leaving(volume: &VolumeState, leaving: &BTreeSet<SetId>) -> Result<(), CodingRefusal> {
+    let groups = Group::all(volume).filter(|group| group.sets.iter().any(|set| leaving.contains(&set.id)));
+    let rest = groups.flat_map(|group| group.sets).filter(|set| !leaving.contains(&set.id));
+    let names = Vec::from_iter(rest.flat_map(SetMap::brick_names));
+    if names.is_empty() { Ok(()) } else { Err(CodingRefusal::RestOfGroup(volume.map.name.clone(), names.join(" "))) }
+}
+
+/// Refuses a number of bricks that does not form whole groups.
+pub fn check_count(name: &str, geometry: Geometry, bricks: usize) -> Result<(), CodingRefusal> {
+    match bricks.is_multiple_of(geometry.width().into()) {
+        true => Ok(()),
+        false => Err(CodingRefusal::PartOfGroup { name: shorten(name), bricks, geometry }),
+    }
+}
+
+fn crowded(volume: &VolumeState, group: Group<'_>, member: &MemberMap, count: usize) -> CodingRefusal {
+    let (name, node) = (volume.map.name.clone(), member.node_name.clone());
+    CodingRefusal::CrowdedNode { name, node, count, geometry: group.geometry }
+}
+
+/// Refuses groups, from this set on, that would not survive the loss of a node.
+pub(super) fn check_nodes(volume: &VolumeState, first_set: usize) -> Result<(), CodingRefusal> {
+    for group in Group::all(volume).filter(|group| usize::from(group.sets[0].id.0) >= first_set) {
+        if let Some(member) = group.members().find(|it| !group.has_room_on(it.node, it.brick)) {
+            return Err(crowded(volume, group, member, group.count_on(member.node, None)));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a replacement after which the group would not survive the loss of the new brick's node.
+pub(super) fn check_replacement(
+    volume: &VolumeState,
+    set: &SetMap,
+    old: BrickId,
+    new: &MemberMap,
+) -> Result<(), CodingRefusal> {
+    // A second brick of the same set has a refusal of its own.
+    let is_apart = set.members.iter().all(|it| it.node != new.node);
+    match Group::of(volume, set.id).filter(|group| is_apart && !group.has_room_on(new.node, old)) {
+        Some(group) => Err(crowded(volume, group, new, group.count_on(new.node, Some(old)) + 1)),
+        None => Ok(()),
+    }
+}
+
+/// What `min-in-sync auto` means, if that is less than usual: the sets stay writable while the group can be read.
+pub(super) fn min_in_sync(coding: Coding) -> Option<u16> {
+    let (replicas, parity) = (coding.geometry.replicas(), u16::from(coding.geometry.parity()));
+    Some(replicas - parity).filter(|least| coding.is_on && usize::from(*least) < set::min_in_sync(replicas.into()))
 }
 
 fn feature_of_option(key: &str, value: &str) -> Option<Feature> {
@@ -166,55 +208,38 @@ fn feature_of_option(key: &str, value: &str) -> Option<Feature> {
     }
 }
 
-/// What cleans up after earlier snapshots stays possible.
-fn uses_snapshots(action: &SnapshotAction) -> bool {
-    match action {
-        SnapshotAction::Schedule(schedule) => schedule.series().next().is_some(),
-        SnapshotAction::Retain(retention) => retention.total() > 0,
-        SnapshotAction::Delete { .. } | SnapshotAction::DeleteMany { .. } => false,
-        SnapshotAction::Close { .. } | SnapshotAction::DropPrevious {} => false,
-        _ => true,
-    }
-}
-
-/// The volume in which an action begins to replace a brick.
-fn replaces_in(action: &SpareAction) -> Option<VolumeId> {
-    match action {
-        SpareAction::Use(replacement) | SpareAction::Fill { replacement, .. } => Some(replacement.old.volume),
-        SpareAction::Readmit { old, .. } => Some(old.volume),
-        SpareAction::Add(_) | SpareAction::Remove { .. } | SpareAction::Maintenance { .. } => None,
-        SpareAction::Abandon { .. } | SpareAction::Pause { .. } | SpareAction::Note(_) => None,
-        SpareAction::Need(_) | SpareAction::Forget(_) => None,
-    }
-}
-
-fn empties_bricks(change: &SetChange) -> bool {
-    match change {
-        SetChange::RenewBrick { .. } | SetChange::ResetSet { .. } => true,
-        SetChange::RemoveMember { .. } | SetChange::PromotePrimary { .. } | SetChange::Recall { .. } => false,
-        SetChange::StartCatchUp { .. } | SetChange::JoinInSync { .. } => false,
-        SetChange::MemberBack { .. } | SetChange::Recovered { .. } => false,
-    }
-}
-
 /// Sets the option `coding`.
 pub(super) fn set_code(state: &mut ClusterState, name: &str, value: &str) -> Result<(), Refusal> {
     let volume = volume_mut(state, name)?;
     if value == "off" {
         volume.coding = volume.coding.map(|coding| Coding { is_on: false, ..coding });
+        follow_options(volume);
         return Ok(());
     }
     let wanted = "off, or the numbers of data and parity bricks, such as 2+1, 4+1, 4+2, 8+2, 9+3 or 16+4";
-    let geometry = parse_geometry(value).ok_or_else(|| bad_value(CODING, value, wanted))?;
-    volume.coding = Some(match volume.coding {
-        Some(coding) if coding.geometry == geometry => Coding { is_on: true, ..coding },
-        Some(coding) => return Err(CodingRefusal::OtherGeometry(name.to_owned(), spell(coding.geometry)).into()),
+    enable(volume, parse_geometry(value).ok_or_else(|| bad_value(CODING, value, wanted))?)
+}
+
+pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, geometry: Geometry) -> Result<(), Refusal> {
+    super::volume::create(state, create, None)?;
+    enable(volume_mut(state, &create.name)?, geometry)
+}
+
+/// Turns coding on.
+fn enable(volume: &mut VolumeState, geometry: Geometry) -> Result<(), Refusal> {
+    match &mut volume.coding {
+        Some(coding) if coding.geometry == geometry => coding.is_on = true,
+        Some(coding) => {
+            return Err(CodingRefusal::OtherGeometry(volume.map.name.clone(), spell(coding.geometry)).into());
+        }
         None => {
             check_shape(volume, geometry)?;
-            check_unused_features(volume)?;
-            Coding { geometry, is_on: true, idle_ms: Coding::IDLE_MS }
+            check_options(volume)?;
+            volume.coding = Some(Coding { geometry, is_on: true, idle_ms: Coding::IDLE_MS });
+            check_nodes(volume, 0)?;
         }
-    });
+    }
+    follow_options(volume);
     Ok(())
 }
 
@@ -242,7 +267,7 @@ fn parse_geometry(value: &str) -> Option<Geometry> {
 }
 
 /// The shortest value that `parse_geometry` reads as this geometry.
-fn spell(geometry: Geometry) -> String {
+pub fn spell(geometry: Geometry) -> String {
     match Geometry::new(geometry.data(), geometry.parity()) == Some(geometry) {
         true => geometry.to_string(),
         false => format!("{geometry}/{}/{}", geometry.cell_bytes(), geometry.segment_rows()),
@@ -256,7 +281,7 @@ fn parse_idle_ms(value: &str) -> Option<u64> {
     number.parse::<u64>().ok()?.checked_mul(*unit_ms).filter(|ms| IDLE_RANGE_MS.contains(ms))
 }
 
-/// Refuses a volume whose bricks do not form groups that survive the loss of any node, or are about to change.
+/// Refuses a volume whose bricks do not form groups, or are about to change.
 fn check_shape(volume: &VolumeState, geometry: Geometry) -> Result<(), CodingRefusal> {
     let (map, name) = (&volume.map, volume.map.name.clone());
     if volume.stripe > 1 {
@@ -265,42 +290,25 @@ fn check_shape(volume: &VolumeState, geometry: Geometry) -> Result<(), CodingRef
     if volume.replica != geometry.replicas() {
         return Err(CodingRefusal::ReplicaCount { name, count: volume.replica, geometry });
     }
-    if map.sets.iter().any(|set| set.is_retired()) {
+    let is_mixed = |sets: &[SetMap]| sets.iter().any(SetMap::is_retired) && !sets.iter().all(SetMap::is_retired);
+    if map.sets.chunks(geometry.sets_per_group().into()).any(is_mixed) {
         return Err(CodingRefusal::RetiredSet(name));
     }
-    // A fresh brick may not have set its old contents aside yet, and would do the same with fragments.
     if is_changing(map) || volume.snapshots.restoring.is_some() || map.sets.iter().any(|set| !set.fresh.is_empty()) {
         return Err(CodingRefusal::Changing(name));
     }
-    if let Some(former) = volume.former_bricks.first() {
-        return Err(CodingRefusal::FormerBrick(name, brick_name(&former.member)));
-    }
-    for set in map.sets.iter().step_by(geometry.sets_per_group().into()) {
-        let Some(group) = geometry.group(map, set.id) else {
-            return Err(CodingRefusal::PartOfGroup { name, bricks: volume.members().count(), geometry });
-        };
-        for (_, member) in &group {
-            let count = group.iter().filter(|(_, other)| other.node == member.node).count();
-            if count > usize::from(geometry.parity()) {
-                return Err(CodingRefusal::CrowdedNode { name, node: member.node_name.clone(), count, geometry });
-            }
-        }
-    }
-    Ok(())
+    check_count(&name, geometry, volume.members().count())?;
+    // The next group has to begin at a multiple of its size.
+    let is_aligned = map.sets.len().is_multiple_of(geometry.sets_per_group().into());
+    if is_aligned { Ok(()) } else { Err(CodingRefusal::RetiredSet(name)) }
 }
 
 /// Refuses a volume that already uses something that `check_command` would refuse.
-fn check_unused_features(volume: &VolumeState) -> Result<(), CodingRefusal> {
-    let VolumeState { map, snapshots, mirrors, quotas, pending_quotas, .. } = volume;
-    let has_mirror = !mirrors.outgoing.is_empty() || mirrors.role().is_some_and(|role| role != Role::Ended);
+fn check_options(volume: &VolumeState) -> Result<(), CodingRefusal> {
+    let map = &volume.map;
     let refusal = match () {
         () if !has_checksums(&map.options) => CodingRefusal::NoChecksums,
         () if read_check_of(&map.options) != ReadCheck::Off => CodingRefusal::HasReadCheck,
-        // A mirror and a schedule come first, because they would take new snapshots.
-        () if has_mirror => CodingRefusal::HasMirror,
-        () if Retention::of(volume).total() > 0 => CodingRefusal::HasSchedule,
-        () if !snapshots.all.is_empty() || snapshots.creating.is_some() => CodingRefusal::HasSnapshots,
-        () if !quotas.all.is_empty() || !pending_quotas.is_empty() => CodingRefusal::HasQuotas,
         () => return Ok(()),
     };
     Err(refusal(map.name.clone()))

@@ -1,6 +1,6 @@
 //! Commands that add sets to a volume, start and steer runs, and remove sets. `cluster::elastic` has the state.
 
-use crate::command::coding::{Feature, check_supported};
+use crate::command::coding;
 use crate::command::volume::{check_bricks, follow_options, new_sets};
 use crate::command::{CreateVolume, NewBrick, Refusal};
 use crate::snapshot::drained;
@@ -139,7 +139,7 @@ fn check_no_run(map: &VolumeMap) -> Result<(), ResizeRefusal> {
 
 /// The checks of add-brick that need no look at the bricks themselves.
 pub fn check_addition(volume: &VolumeState, bricks: usize) -> Result<(), Refusal> {
-    check_supported(volume, Feature::Resizing)?;
+    volume.coding.map_or(Ok(()), |it| coding::check_count(&volume.map.name, it.geometry, bricks))?;
     let (name, replica) = (volume.map.name.clone(), volume.replica);
     let group = usize::from(replica) * usize::from(volume.stripe);
     if volume.stripe > 1 && (bricks == 0 || !bricks.is_multiple_of(group)) {
@@ -199,6 +199,7 @@ fn add_sets(
     if !weights.is_empty() && weights.len() < volume.map.sets.len() && volume.map.elastic.is_some() {
         return Err(ResizeRefusal::GrownMeanwhile(volume.map.name.clone()).into());
     }
+    let known_sets = volume.map.sets.len();
     let VolumeState { map, replica, stripe, force, .. } = volume;
     let (name, id, bricks) = (map.name.clone(), map.id, bricks.to_vec());
     let addition = CreateVolume { name, id, replica: *replica, stripe: *stripe, force: *force, bricks };
@@ -208,6 +209,7 @@ fn add_sets(
     elastic.weights.extend(added_weights);
     elastic.joining = sets.len();
     map.sets.extend(sets);
+    coding::check_nodes(volume, known_sets)?;
     follow_options(volume);
     begin_change(&mut volume.map);
     Ok(())

@@ -222,6 +222,22 @@ pub enum Command {
         /// The block size.
         block_bytes: u64,
     },
+    /// A new erasure-coded volume, stopped.
+    CreateDispersed {
+        /// The volume.
+        create: CreateVolume,
+        /// Its code.
+        geometry: brickfs_common::coding::Geometry,
+    },
+    /// A brick has all its fragments.
+    Rebuilt {
+        /// The volume.
+        volume: VolumeId,
+        /// The brick.
+        brick: brickfs_common::ids::BrickId,
+        /// Its entry in `VolumeState::rebuilding` when it began.
+        since: u64,
+    },
 }
 
 impl Command {
@@ -237,6 +253,7 @@ impl Command {
             Command::Resize(_) | Command::CreateWithBlockSize { .. } => 6,
             Command::CreateVolume(create) if create.stripe > 1 => 6,
             Command::AddReplicas(_) | Command::RemoveReplicas(_) => 6,
+            Command::CreateDispersed { .. } | Command::Rebuilt { .. } => brickfs_common::versions::CLUSTER_VERSION_0_6,
             Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } => 7,
             Command::Snapshot { action, .. } => action.needs_version(),
             Command::Mirror { .. } => brickfs_common::versions::CLUSTER_VERSION_0_5,
@@ -301,6 +318,8 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
     match command {
         Command::CreateVolume(create) => volume::create(&mut next, create, None)?,
         Command::CreateWithBlockSize { create, block_bytes } => volume::create(&mut next, create, Some(*block_bytes))?,
+        Command::CreateDispersed { create, geometry } => coding::create(&mut next, create, *geometry)?,
+        Command::Rebuilt { volume, brick, since } => coding::end_rebuild(&mut next, *volume, *brick, *since)?,
         Command::StartVolume { name } => volume::start(&mut next, name)?,
         Command::StopVolume { name } => volume::stop(&mut next, name)?,
         Command::DeleteVolume { name } => volume::delete(&mut next, name)?,
@@ -350,6 +369,7 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::DropEnded { now_ms } => drop_ended(&mut next, *now_ms),
         Command::Resize(resize) => elastic::apply(&mut next, resize)?,
     }
+    coding::follow(state, &mut next);
     snapshot::follow(state, &mut next, command)?;
     mirror::follow(state, &mut next, command)?;
     let pool = std::mem::take(&mut next.spare_pool);

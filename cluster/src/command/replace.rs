@@ -68,6 +68,7 @@ pub(super) fn begin(state: &mut ClusterState, replace: &ReplaceBrick) -> Result<
         if !volume.started {
             return Err(Refusal::NotStarted(volume.map.name.clone()));
         }
+        super::coding::check_replacement(volume, set, replace.old.brick, &new)?;
         let next = begin_replace_at_version(version, set, replace.old.brick, new, replace.old.now_ms);
         let mut next = next.map_err(|reason| refused(volume, set, reason))?;
         note_left(set, &mut next, None, replace.old.now_ms);

@@ -97,6 +97,8 @@ pub enum SpareRefusal {
     MayBeNewest,
     #[error("its set has too few replicas in sync, so an absent one may have the newest data")]
     NoQuorum,
+    #[error("too few other bricks of its group have all their fragments")]
+    NeededFragments,
     #[error("it has the last image of snapshot '{0}'")]
     LastImage(String),
     #[error("the incoming brick may not displace a working brick now")]
@@ -117,6 +119,9 @@ fn is_left_behind(set: &SetMap, brick: BrickId) -> bool {
 pub(crate) fn check_dispensable(volume: &VolumeState, set: &SetMap, old: BrickId) -> Result<(), SpareRefusal> {
     if set.recalled.is_some() || !set.held.is_empty() {
         return Err(SpareRefusal::NoQuorum);
+    }
+    if crate::coding::Group::of(volume, set.id).is_some_and(|group| group.needs(old)) {
+        return Err(SpareRefusal::NeededFragments);
     }
     let last = volume.snapshots.all.iter().find(|it| it.copies(&volume.map, set.id).map(|it| it.brick).eq([old]));
     last.map_or(Ok(()), |snapshot| Err(SpareRefusal::LastImage(snapshot.name.clone())))

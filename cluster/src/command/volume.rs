@@ -186,6 +186,7 @@ fn check_lease_is_free(volume: &VolumeState, key: &str) -> Result<(), Refusal> {
 /// What options say of the sets themselves.
 pub(super) fn follow_options(volume: &mut VolumeState) {
     let least = volume.map.options.get(MIN_IN_SYNC).and_then(|value| volume_spec::parse_min_in_sync(value));
+    let least = least.or_else(|| super::coding::min_in_sync(volume.coding?));
     for set in volume.map.sets.iter_mut().filter(|set| set.least != least && !set.is_retired()) {
         let mut next = apply_least(set, least);
         // Who leaves was held before, and so noted: the time is known.

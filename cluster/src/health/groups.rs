@@ -100,7 +100,7 @@ impl<'a> Roots<'a> {
         let (volume, brick) = (problem.volume.as_deref(), problem.brick.as_deref());
         let node_of = |text: &str| self.named.get(text.split(' ').find_map(|word| word.split_once(":/"))?.0);
         match problem.cause {
-            Cause::OutOfSync | Cause::ImagesMissing => {
+            Cause::OutOfSync | Cause::ImagesMissing | Cause::Rebuilding => {
                 let own = self
                     .named
                     .get(brick?)

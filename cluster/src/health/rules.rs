@@ -2,6 +2,7 @@
 
 use super::groups::list_names;
 use super::{Observed, ObservedVolume, Problem, Verdict};
+use crate::coding::{self, Group};
 use crate::set_report::SetReport;
 use crate::snapshot::healing;
 use crate::snapshot::{drained, schedule};
@@ -24,6 +25,10 @@ pub fn judge(observed: &Observed) -> Verdict {
         problems.extend(healing::volume_fault(&volume.state).map(|fault| problem(fault, Some(&map.name))));
         let damage = crate::scrub::images::faults(&volume.state, &volume.bricks);
         problems.extend(damage.into_iter().map(|fault| problem(fault, Some(&map.name))));
+        for group in Group::all(&volume.state).filter(|_| volume.state.started) {
+            let of_group = |fault| Problem { set: Some(group.sets[0].id), ..problem(fault, Some(&map.name)) };
+            problems.extend(group.faults(volume).into_iter().map(of_group));
+        }
         for set in map.live_sets() {
             let view = SetView { volume, set, has_majority: observed.raft.no_majority.is_none() };
             if volume.state.started {
@@ -175,6 +180,7 @@ impl SetView<'_> {
         let Some(status) = self.volume.bricks.get(&member.brick) else { return Vec::new() };
         let mut faults = status.faults.clone();
         faults.extend(healing::brick_fault(&self.volume.state, self.set.id, member));
+        faults.extend(coding::brick_faults(self.volume, member));
         if status.is_full {
             let snapshots = &self.volume.state.snapshots;
             let hint = match (snapshots.restored > Some(snapshots.dropped_up_to), snapshots.all.is_empty()) {

@@ -1,7 +1,9 @@
 //! What `volume scrub status` shows. The field names are its JSON, and times are in milliseconds since 1970.
 
 use super::next_pass_ms;
+use crate::coding::Group;
 use crate::health::Problem;
+use crate::spares::brick_name;
 use crate::state::VolumeState;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::health::BrickStatus;
@@ -150,10 +152,14 @@ impl ScrubStatus {
             .unwrap_or(ScrubState::Idle);
         let ledgers = || bricks.iter().filter_map(|brick| brick.ledger.as_ref());
         let scrubbed = bricks.iter().map(|brick| brick.scrubbed_bytes).fold(0, u64::saturating_add);
-        let total = ledgers().map(|ledger| ledger.data_bytes).fold(0, u64::saturating_add);
+        let total = ledgers().map(|ledger| ledger.data_bytes);
+        let fragments = statuses.values().filter_map(|status| status.coding.fragment_bytes);
+        let total = total.chain(fragments).fold(0, u64::saturating_add);
         let checksums = has_checksums(&volume.map.options);
         let is_scheduled = checksums && !matches!(state, ScrubState::Running | ScrubState::Paused);
         let progress = statuses.values().filter_map(|status| status.scrub.as_ref());
+        let lost_count = statuses.values().map(|status| status.coding.lost_count).max().unwrap_or(0);
+        let lost_count = lost_count.max(lost_segments(volume, statuses).len());
         ScrubStatus {
             volume: volume.map.name.clone(),
             checksums,
@@ -166,7 +172,7 @@ impl ScrubStatus {
             completed_ms: bricks.iter().map(|brick| brick.completed_ms).min().flatten(),
             next_ms: next_pass_ms(volume, progress, now_ms).filter(|_| is_scheduled),
             damage: list_damage(volume, statuses),
-            damage_count: ledgers().map(|ledger| ledger.damaged_ranges).sum(),
+            damage_count: ledgers().map(|ledger| ledger.damaged_ranges).sum::<usize>() + lost_count,
             snapshot_damage: images::list(statuses).into_iter().take(DAMAGE_SHOWN).cloned().collect(),
             snapshot_damage_count: statuses.values().map(|status| status.image_damage_count).sum(),
             unverified: list_ranges(volume, statuses, |status| &status.unverified),
@@ -193,6 +199,7 @@ fn brick_scrub(volume: &VolumeState, set: &SetMap, member: &MemberMap, statuses:
         Some(_) if working(set, statuses).any(|status| status.brick == member.brick) => ScrubState::Running,
         Some(_) => ScrubState::Waiting,
     };
+    let is_reading = matches!(progress.phase, Phase::Reading(_));
     BrickScrub {
         brick: format!("{}:{}", member.node_name, member.path),
         set: set.id,
@@ -201,7 +208,8 @@ fn brick_scrub(volume: &VolumeState, set: &SetMap, member: &MemberMap, statuses:
         in_snapshots: progress.images.is_some(),
         snapshot_bytes: progress.image_bytes,
         scrubbed_files: progress.files,
-        scrubbed_bytes: progress.bytes,
+        scrubbed_bytes: progress.bytes
+            + status.filter(|_| is_reading).map_or(0, |status| status.coding.scrubbing_bytes),
         restored_count: progress.restored,
         completed_ms: progress.completed_ms,
         ledger: status.and_then(|status| status.ledger.clone()),
@@ -210,7 +218,19 @@ fn brick_scrub(volume: &VolumeState, set: &SetMap, member: &MemberMap, statuses:
 
 /// The first damaged ranges of a volume, without their paths.
 pub fn list_damage(volume: &VolumeState, statuses: &Statuses) -> Vec<Damage> {
-    list_ranges(volume, statuses, |status| &status.marks)
+    let mut damage = lost_segments(volume, statuses);
+    damage.extend(list_ranges(volume, statuses, |status| &status.marks));
+    damage.truncate(DAMAGE_SHOWN);
+    damage
+}
+
+/// The erasure-coded data that has too few good fragments, each range under the primary of its file's set.
+fn lost_segments(volume: &VolumeState, statuses: &Statuses) -> Vec<Damage> {
+    let describe = |(set, Mark { gfid, start, end }): (SetId, Mark)| {
+        let set = volume.map.sets.get(usize::from(set.0))?;
+        Some(Damage { brick: brick_name(set.member(set.primary)?), path: None, gfid, start, end, unreadable: true })
+    };
+    Group::all(volume).flat_map(|group| group.lost(statuses)).filter_map(describe).collect()
 }
 
 fn list_ranges(volume: &VolumeState, statuses: &Statuses, ranges_of: fn(&BrickStatus) -> &[Mark]) -> Vec<Damage> {

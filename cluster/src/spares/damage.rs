@@ -2,6 +2,7 @@
 
 use super::fit::working;
 use super::former::{Former, Role};
+use crate::coding::Group;
 use crate::health::ObservedVolume;
 use crate::snapshot::healing::{holds, missing};
 use brickfs_common::cluster::map::SetMap;
@@ -30,6 +31,8 @@ pub(super) fn unreadable(volume: &ObservedVolume, set: &SetMap) -> Option<u64> {
         found.extend(unreadable_files(status).filter(|_| all_lack_files));
         found.extend(damaged_images(status, true));
     }
+    let lost = Group::of(&volume.state, set.id).into_iter().flat_map(|group| group.lost(&volume.bricks));
+    found.extend(lost.map(|(_, mark)| format!("{} {} {}", mark.gfid, mark.start, mark.end)));
     let (map, snapshots) = (&volume.state.map, &volume.state.snapshots.all);
     for former in Former::of_set(&volume.state, set.id).iter().filter(|it| it.role == Role::Predecessor) {
         let lost = snapshots.iter().filter(|it| holds(it, &former.member) && it.copies(map, set.id).next().is_none());
@@ -51,6 +54,7 @@ pub(super) fn is_settled(volume: &ObservedVolume, set: &SetMap) -> bool {
         (bytes, status.marks.clone(), lines)
     };
     all_work(volume, set)
+        && Group::of(&volume.state, set.id).is_none_or(|group| group.is_settled(volume))
         && set.members.iter().all(|member| missing(&volume.state, set.id, member).is_empty())
         && BTreeSet::from_iter(working(volume, set).map(summary)).len() == 1
 }

@@ -85,7 +85,7 @@ impl Downtimes {
         };
         let mut earlier = self.bricks.take().unwrap_or_else(|| pool.findings.downtimes.iter().map(restore).collect());
         let bricks = self.bricks.insert(BTreeMap::new());
-        for volume in volumes.iter().filter(|volume| volume.state.coding.is_none()) {
+        for volume in volumes {
             for set in volume.state.map.live_sets().filter(|set| set.members.len() > 1) {
                 for member in set.bricks().filter(|member| !pool.is_in_maintenance(member.node, now_ms)) {
                     let key = (member.brick, member.incarnation);

@@ -3,6 +3,7 @@
 use super::downtime::has_bad_disk;
 use super::plan::Situation;
 use super::{Spare, brick_name};
+use crate::coding::Group;
 use crate::health::ObservedVolume;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::health::BrickStatus;
@@ -29,6 +30,9 @@ pub struct SpareDisk {
     /// The replicas that are on the same disk. Release 0.5.0 does not report them.
     #[serde(default)]
     pub shared_with: Vec<BrickId>,
+    /// Its extended attributes are too small for erasure coding. Release 0.5.0 does not report it.
+    #[serde(default)]
+    pub has_small_xattrs: bool,
 }
 
 /// The result of each test, by `Spare::id` or by the former brick's ID.
@@ -82,7 +86,7 @@ pub(super) fn needed_bytes(volume: &ObservedVolume, set: &SetMap) -> u64 {
 
 fn replicated_sets(volumes: &[ObservedVolume]) -> impl Iterator<Item = (&ObservedVolume, &SetMap)> {
     let sets = volumes.iter().flat_map(|volume| volume.state.map.live_sets().map(move |set| (volume, set)));
-    sets.filter(|(volume, set)| set.members.len() > 1 && volume.state.coding.is_none())
+    sets.filter(|(_, set)| set.members.len() > 1)
 }
 
 fn name_some(names: Vec<String>) -> Option<String> {
@@ -111,10 +115,7 @@ pub fn remark(volumes: &[ObservedVolume], disk: &SpareDisk) -> Result<Option<Str
     let too_small = name_some(too_small).map(|names| format!("it is too small for the data of {names}"));
     let smaller = name_some(smaller).map(|names| format!("it would shrink {names}"));
     let is_useless = !has_use && shared.is_some();
-    let coded = volumes.iter().filter(|volume| volume.state.coding.is_some());
-    let coded = name_some(coded.map(|volume| format!("'{}'", volume.state.map.name)).collect());
-    let coded = coded.map(|names| format!("it cannot replace the erasure-coded bricks of {names}"));
-    let parts = Vec::from_iter([shared, too_small, smaller, coded].into_iter().flatten());
+    let parts = Vec::from_iter([shared, too_small, smaller].into_iter().flatten());
     match parts.is_empty() {
         true => Ok(None),
         false if is_useless => Err(parts.join("; ")),
@@ -123,8 +124,8 @@ pub fn remark(volumes: &[ObservedVolume], disk: &SpareDisk) -> Result<Option<Str
 }
 
 impl Situation<'_> {
-    /// The spares that fit, the best first: large enough not to shrink the set; on another node, in case the old brick's node
-    /// is at fault; and closest to the set's bricks in size.
+    /// The spares that fit, the best first: large enough not to shrink the set; away from the other bricks of an
+    /// erasure-coded group; on another node, in case the old brick's node is at fault; and closest to the set's bricks in size.
     pub(super) fn candidates(
         &self,
         volume: &ObservedVolume,
@@ -135,6 +136,7 @@ impl Situation<'_> {
         // Of an unknown size, the largest spare is the best guess.
         let wanted_bytes = set_bytes(volume, set, old.brick, &self.pool.findings.smaller).unwrap_or(u64::MAX);
         let needs_reflinks = self.need_reflinks.contains(&volume.state.map.id);
+        let group = Group::of(&volume.state, set.id);
         let (mut fitting, mut reasons) = (Vec::new(), Vec::new());
         for spare in self.pool.free() {
             let is_beside =
@@ -143,6 +145,12 @@ impl Situation<'_> {
                 _ if self.pool.is_in_maintenance(spare.node, self.now_ms) => "is on a node in maintenance",
                 None | Some(Err(_)) => "is unusable",
                 _ if set.members.iter().any(is_beside) => "is on a node that has a replica of this set",
+                _ if group.is_some_and(|it| !it.has_room_on(spare.node, old.brick)) => {
+                    "is on a node that has too many bricks of this group"
+                }
+                Some(Ok(disk)) if group.is_some() && disk.has_small_xattrs => {
+                    "is on ext4, which cannot store fragments"
+                }
                 Some(Ok(disk)) if disk.shared_with.contains(&old.brick) => "is on the same disk",
                 Some(Ok(disk)) if disk.available_bytes < needed_bytes => "is too small",
                 Some(Ok(disk)) if needs_reflinks && !disk.has_reflinks => "lacks the reflinks that snapshots need",
@@ -158,7 +166,10 @@ impl Situation<'_> {
             };
             reasons.push(format!("{} {why}", spare.name(self.state)));
         }
-        fitting.sort_by_key(|it| (it.is_smaller, it.spare.node == old.node, it.room_bytes.abs_diff(wanted_bytes)));
+        fitting.sort_by_key(|it| {
+            let neighbours = group.map_or(0, |group| group.count_on(it.spare.node, Some(old.brick)));
+            (it.is_smaller, neighbours, it.spare.node == old.node, it.room_bytes.abs_diff(wanted_bytes))
+        });
         match (fitting.is_empty(), reasons.is_empty()) {
             (false, _) => Ok(fitting),
             (true, true) => Err("no spare is free".to_owned()),

@@ -77,8 +77,7 @@ impl Situation<'_> {
         let mut findings =
             Findings { protected: self.protected(), smaller: self.smaller_spares(), ..Findings::default() };
         let (mut sets, mut steps) = (Vec::new(), Vec::new());
-        // Nothing could give a spare the fragments of an erasure-coded volume.
-        for volume in self.volumes.iter().filter(|volume| volume.state.coding.is_none()) {
+        for volume in self.volumes {
             sets.extend(volume.state.map.live_sets().map(|set| (volume, set)));
         }
         sets.sort_by_key(|(_, set)| set.in_sync.len());

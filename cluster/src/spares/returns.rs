@@ -132,6 +132,7 @@ impl Situation<'_> {
             && self.size_of(volume, own.brick) >= Some(needed_bytes(volume, set))
             && !self.pool.is_in_maintenance(own.node, self.now_ms)
             && set.members.iter().all(|member| member.node != own.node || member.brick == replaces)
+            && crate::coding::Group::of(&volume.state, set.id).is_none_or(|it| it.has_room_on(own.node, replaces))
     }
 
     /// The step that makes a former brick the incoming one.

@@ -13,14 +13,12 @@ use crate::command::{BrickAt, ChangeSet, Command, CreateVolume, NewBrick, Replac
 use crate::health::ObservedVolume;
 use crate::state::{ClusterState, NodeState};
 use brickfs_common::cluster::map::SetMap;
-use brickfs_common::coding::{Coding, Geometry};
 use brickfs_common::health::{BrickStatus, Cause, Fault};
 use brickfs_common::ids::{BrickId, ClusterId, Gfid, NodeId, SetId, VolumeId};
 use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::scrub::damage::Mark;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 const MINUTE_MS: u64 = 60_000;
@@ -185,22 +183,6 @@ fn downtime_adds_up_until_the_brick_has_worked_for_an_hour_and_excludes_heals() 
     site.lose(2);
     assert_eq!(site.after(5), ["ready"]);
     assert_eq!(site.after(10), ["filling"]);
-}
-
-#[test]
-fn an_erasure_coded_volume_is_skipped_quietly_and_is_promised_no_spare() {
-    let mut site = Site::with_spares_on(&[3]);
-    site.lose(2);
-    site.after(20);
-    // The planner does not look at the geometry, so the pair will do.
-    let coding = Coding { geometry: Geometry::new(2, 1).unwrap(), is_on: false, idle_ms: Coding::IDLE_MS };
-    Arc::make_mut(site.state.volumes.get_mut("v").unwrap()).coding = Some(coding);
-    let before = site.set().clone();
-    assert_eq!(site.after(120), ["ready"]);
-    assert_eq!((site.set(), faults(&site.state)), (&before, Vec::new()));
-    assert!(site.state.spare_pool.findings.downtimes.is_empty());
-    let detail = SpareReport::of(&site.state, site.now_ms).spares.remove(0).detail;
-    assert_eq!(detail.unwrap(), "it cannot replace the erasure-coded bricks of 'v'");
 }
 
 #[test]

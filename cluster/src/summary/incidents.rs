@@ -54,7 +54,7 @@ pub(super) fn list(observed: &Observed, health: &Health<'_>, backlogs: &BTreeMap
         health.problems().iter().filter(|it| is_absence(it)).flat_map(|it| it.brick.as_deref()).collect();
     let is_cure = |problem: &Problem| {
         let new = match problem.cause {
-            Cause::OutOfSync | Cause::ImagesMissing => problem.brick.as_deref(),
+            Cause::OutOfSync | Cause::ImagesMissing | Cause::Rebuilding => problem.brick.as_deref(),
             Cause::SpareUsed => problem.message.split(": ").next(),
             _ => None,
         };
@@ -132,7 +132,7 @@ impl<'a> Places<'a> {
             Cause::NoPrimary => {
                 place.and_then(|it| it.volume.bricks.get(&it.member.brick)).is_some_and(|it| it.is_mending)
             }
-            Cause::CorruptReplica | Cause::ImagesMissing => true,
+            Cause::CorruptReplica | Cause::ImagesMissing | Cause::Rebuilding | Cause::LessRedundancy => true,
             Cause::CorruptImage => {
                 let volume =
                     self.0.values().map(|it| it.volume).find(|it| Some(&it.state.map.name) == problem.volume.as_ref());

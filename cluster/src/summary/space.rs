@@ -62,10 +62,11 @@ impl Space {
         let width = map.stripes.map_or(1, |stripes| stripes.count);
         map.live_sets().for_each(|set| groups.entry(set.id.0 / width).or_default().push(set));
         let sum = |amount: fn(&BrickStatus) -> u64| {
-            usable(groups.values().map(|sets| Group {
+            let plain = usable(groups.values().map(|sets| Group {
                 bricks: sets.iter().flat_map(|set| disks(set)).map(|(disk, status)| (disk, amount(status))).collect(),
                 sets: sets.len() as u64,
-            }))
+            }));
+            volume.state.coding.filter(|it| it.is_on).map_or(plain, |it| it.geometry.capacity(plain))
         };
         Space {
             total_bytes: sum(|status| status.total_bytes),

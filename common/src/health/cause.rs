@@ -122,6 +122,19 @@ causes! {
         "if the directory was moved, set the limits on its new path; then run 'brickctl volume quota VOLUME remove PATH' \
          with the old path";
     OutOfSync, "out-of-sync", Degraded, "it heals by itself: follow that with 'brickctl volume heal VOLUME'";
+    Rebuilding, "rebuilding", Degraded,
+        "keep the other bricks of its group running; the fragments are rebuilt automatically, as 'brickctl volume jobs \
+         VOLUME' shows";
+    LessRedundancy, "less-redundancy", Degraded,
+        "bring back or replace any absent brick, wait for heals and rebuilds, and stop no other brick of the group meanwhile";
+    TooFewFragments, "too-few-fragments", Unavailable,
+        "bring back the absent bricks of the group, and do not reset or replace them: their fragments are needed";
+    FragmentsLost, "fragments-lost", Damaged,
+        "bring back any replaced brick; otherwise restore or delete the files that 'brickctl volume scrub VOLUME status' \
+         lists, and delete the snapshots that have them";
+    CannotCode, "cannot-code", Degraded, "move the brick to XFS or btrfs with 'brickctl volume replace-brick'";
+    CodingUnknown, "coding-unknown", Degraded,
+        "the code is taken over from the bricks as soon as all of them are back; do not set the option 'coding' meanwhile";
     NoSpare, "no-spare", Degraded,
         "bring back the absent bricks, add a spare that fits with 'brickctl spare add', or see docs/spares.md";
     SpareUsed, "spare-used", Degraded,

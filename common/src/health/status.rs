@@ -95,6 +95,9 @@ pub struct BrickStatus {
     /// Its unfinished background jobs.
     #[serde(default)]
     pub jobs: Vec<crate::jobs::JobStatus>,
+    /// Its part in erasure coding, if it is open.
+    #[serde(default)]
+    pub coding: crate::coding::BrickCoding,
 }
 
 /// What a planned stop needs to know of a replica.
@@ -138,6 +141,7 @@ impl BrickStatus {
             image_damage_count: 0,
             scrub: None,
             jobs: Vec::new(),
+            coding: Default::default(),
         }
     }
 

@@ -28,6 +28,12 @@ impl FragmentId {
     pub fn position_of(self, geometry: Geometry, index: u8) -> usize {
         (usize::from(u16::from_le_bytes([self.0[0], self.0[1]])) + usize::from(index)) % usize::from(geometry.width())
     }
+
+    /// The inverse of `position_of`.
+    pub fn index_at(self, geometry: Geometry, position: usize) -> u8 {
+        let width = usize::from(geometry.width());
+        ((position + width - self.position_of(geometry, 0)) % width) as u8
+    }
 }
 
 /// The name of a fragment. It is the same on all bricks of a group.

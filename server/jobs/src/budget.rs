@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A heal gets this many times the share of another job. The others never stop, because a request may wait for them.
+/// A heal or a rebuild gets this many times the share of another job. The others never stop, because a request may wait for them.
 const HEAL_WEIGHT: f64 = 9.0;
 /// Shorter rests are saved up, because timers are not precise enough for them.
 const REST_MIN: Duration = Duration::from_millis(20);
@@ -44,7 +44,7 @@ impl Budget {
 
     /// The share of a job while `others` work too.
     pub(super) fn share_of(&self, kind: JobKind, others: impl Iterator<Item = JobKind>) -> f64 {
-        let weight = |kind| if kind == JobKind::Heal { HEAL_WEIGHT } else { 1.0 };
+        let weight = |kind| if matches!(kind, JobKind::Heal | JobKind::Rebuild) { HEAL_WEIGHT } else { 1.0 };
         let limit = match kind {
             JobKind::Scrub => self.scrub,
             JobKind::Rebalance => self.rebalance,

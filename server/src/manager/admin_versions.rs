@@ -6,6 +6,9 @@ use brickfs_common::membership::left::LeftReason;
 
 /// Removes from a reply what was added after `version`.
 pub fn downgrade(result: &mut AdminResult, version: u32) {
+    if version < 6 {
+        remove_version_6(result);
+    }
     if version < 5 {
         remove_version_5(result);
     }
@@ -17,6 +20,15 @@ pub fn downgrade(result: &mut AdminResult, version: u32) {
     }
     if version < 2 {
         remove_version_2(result);
+    }
+}
+
+fn remove_version_6(result: &mut AdminResult) {
+    match result {
+        AdminResult::Status(status) => status.coding = None,
+        AdminResult::Volume(volume) => volume.coding = None,
+        AdminResult::Volumes(volumes) => volumes.iter_mut().for_each(|volume| volume.coding = None),
+        _ => {}
     }
 }
 

@@ -177,12 +177,12 @@ impl Plan {
         brick: BrickPath,
     ) -> anyhow::Result<(PathBuf, Plan)> {
         let bricks = std::slice::from_ref(&order.brick);
-        let wanted = Order { name: &order.name, replica: 1, stripe: 1, force: order.force, bricks };
+        let wanted = Order { name: &order.name, replica: 1, stripe: 1, force: order.force, bricks, is_coded: false };
         create::parse_bricks(state, &wanted)?;
         let found = locate_brick(brick, state, None)?;
         ensure!(found.existing.is_some(), "{} does not exist: is its disk mounted?", found.brick);
         let (device, total_bytes) = (found.device, found.total_bytes);
-        let site = Site { node: manager.node.id, path: found.brick.path, device, total_bytes };
+        let site = Site { node: manager.node.id, path: found.brick.path, device, total_bytes, has_small_xattrs: false };
         let create = create::decide(&rand::random(), &wanted, &[site]);
         let next = apply(state, &Command::CreateVolume(create.clone()))?;
         let map = &next.volumes.get(&create.name).context("the new volume is not in the new state")?.map;

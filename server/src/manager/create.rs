@@ -31,6 +31,8 @@ pub struct Order<'a> {
     pub force: bool,
     /// The bricks as typed.
     pub bricks: &'a [String],
+    /// The bricks have to store fragments.
+    pub is_coded: bool,
 }
 
 /// A brick that passed the checks of its node.
@@ -44,6 +46,9 @@ pub struct Site {
     pub device: u64,
     /// Size of that file system.
     pub total_bytes: u64,
+    /// It cannot store fragments. Release 0.5.0 does not report that.
+    #[serde(default)]
+    pub has_small_xattrs: bool,
 }
 
 /// The bricks of an order with their nodes, in order, as far as that can be said without a look at any disk.
@@ -106,9 +111,10 @@ pub fn check_here(
     check_each_other(&checked, volume)?;
     let site = |one: &CheckedBrick| {
         let path = one.brick.path.clone();
-        Site { node, path, device: one.device, total_bytes: one.total_bytes }
+        let has_small_xattrs = super::coded_bricks::has_small_xattrs(Path::new(&path))?;
+        Ok(Site { node, path, device: one.device, total_bytes: one.total_bytes, has_small_xattrs })
     };
-    Ok(checked.iter().map(site).collect())
+    checked.iter().map(site).collect()
 }
 
 /// Decides weights and ids of the bricks. Bricks that share a disk share its capacity. The volume has the id of its
@@ -289,7 +295,7 @@ mod tests {
     }
 
     fn prepare(records: &Records, bricks: &[String]) -> anyhow::Result<CreateVolume> {
-        let order = Order { name: "demo", replica: 1, stripe: 1, force: true, bricks };
+        let order = Order { name: "demo", replica: 1, stripe: 1, force: true, bricks, is_coded: false };
         let parsed = parse_bricks(&state(), &order)?.into_iter().map(|(_, brick)| brick).collect();
         let sites = check_here(&state(), NODE, order.name, order.force, parsed)?;
         let create = decide(&[1; 16], &order, &sites);

@@ -5,7 +5,6 @@ use crate::manager::snapshots::space::bricks_without_reflinks;
 use crate::manager::{CommandId, Manager, activity};
 use anyhow::bail;
 use brickfs_cluster::command::Command;
-use brickfs_cluster::command::coding::{Feature, check_supported};
 use brickfs_cluster::command::mirror::MirrorAction;
 use brickfs_cluster::mirror::report::MirrorReport;
 use brickfs_common::versions::CLUSTER_VERSION_0_5;
@@ -45,8 +44,6 @@ pub(super) fn change(manager: &Manager, id: CommandId, name: &str, action: &Mirr
 /// The mirrors of a volume.
 pub(super) fn report(manager: &Manager, name: &str, asks_bricks: bool) -> anyhow::Result<MirrorReport> {
     let (state, volume) = (manager.state()?, manager.volume(name)?);
-    // A mirror asks both sites first. Its source would otherwise refuse only after the target has become read-only.
-    check_supported(&volume, Feature::Mirrors)?;
     let mirrors = volume.mirrors.clone();
     Ok(MirrorReport {
         identity: mirrors.identity.unwrap_or(volume.map.id),

@@ -27,10 +27,12 @@ mod certificates;
 mod client_paths;
 mod clients;
 pub mod cluster_db;
+mod coded_bricks;
 mod confirmation;
 mod context;
 mod create;
 mod creation;
+mod dispersed;
 mod figures;
 mod follow;
 mod former_bricks;
@@ -92,7 +94,8 @@ pub use spares::leader::use_spares;
 use crate::brick::host::Host;
 use anyhow::{anyhow, bail};
 use brickfs_cluster::admin::{AdminCall, AdminResult, VolumeInfo, option_values};
-use brickfs_cluster::command::{Command, check_block_size};
+use brickfs_cluster::command::coding::CODING;
+use brickfs_cluster::command::{Command, CreateVolume, check_block_size};
 use brickfs_cluster::state::NodeRole;
 use brickfs_common::ids::{NodeId, VolumeId};
 use brickfs_common::volume_spec::shorten;
@@ -178,8 +181,19 @@ impl Manager {
         match &call {
             AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks } => {
                 block_bytes.map_or(Ok(()), |bytes| check_block_size(*stripe, bytes))?;
-                let order = create::Order { name, replica: *replica, stripe: *stripe, force: *force, bricks };
-                self.create(&id, &order, *block_bytes)?;
+                let order =
+                    create::Order { name, replica: *replica, stripe: *stripe, force: *force, bricks, is_coded: false };
+                self.create(&id, &order, |create| match *block_bytes {
+                    Some(block_bytes) => Command::CreateWithBlockSize { create, block_bytes },
+                    None => Command::CreateVolume(create),
+                })?;
+            }
+            AdminCall::VolumeCreateDispersed { name, disperse, redundancy, force, bricks } => {
+                dispersed::create(self, &id, (name, bricks), (*disperse, *redundancy), *force)?;
+            }
+            AdminCall::VolumeSet { name, key, value } if key == CODING && value != "off" => {
+                dispersed::check_bricks(self, name)?;
+                self.command(id, Command::SetOption { name: name.clone(), key: key.clone(), value: value.clone() })?;
             }
             AdminCall::VolumeResetSet { name, set, from, accept_loss } => {
                 reset_set::run(self, id, &ResetOrder { volume: name, set: *set, from, accept_loss: *accept_loss })?;
@@ -253,6 +267,7 @@ impl Manager {
             }
             AdminCall::VolumeAddReplicas { .. } | AdminCall::VolumeRemoveReplicas { .. } => bail!("needs checks first"),
             AdminCall::VolumeCreate { .. } | AdminCall::Spare { .. } => bail!("needs checks first"),
+            AdminCall::VolumeCreateDispersed { .. } => bail!("needs checks first"),
             AdminCall::VolumeResetSet { .. } | AdminCall::VolumeResetBrick { .. } => {
                 bail!("internal error: a reset is not a single command")
             }
@@ -296,7 +311,12 @@ impl Manager {
         })
     }
 
-    fn create(&self, id: &CommandId, order: &create::Order<'_>, block_bytes: Option<u64>) -> anyhow::Result<()> {
+    fn create(
+        &self,
+        id: &CommandId,
+        order: &create::Order<'_>,
+        command_for: impl FnOnce(CreateVolume) -> Command,
+    ) -> anyhow::Result<()> {
         // A panic in one call must not end administration: what a create leaves is put away by its record.
         let _creating = self.creating.lock().unwrap_or_else(PoisonError::into_inner);
         replace::settle_record(self, id)?;
@@ -306,10 +326,7 @@ impl Manager {
         }
         let (create, nodes) = self.prepare_create(&state, id, order)?;
         let (node, id) = (self.node.clone(), *id);
-        let command = match block_bytes {
-            Some(block_bytes) => Command::CreateWithBlockSize { create, block_bytes },
-            None => Command::CreateVolume(create),
-        };
+        let command = command_for(create);
         let outcome = self.block_on(async move { node.run(id, command).await })?;
         match outcome {
             // Not known: the records stay, and are looked at again when the cluster answers.
@@ -330,7 +347,9 @@ impl Manager {
         Ok(match call {
             AdminCall::Node {} => AdminResult::Node(reports::node_info(self)),
             AdminCall::VolumeList {} => AdminResult::Volumes(reports::volume_list(&self.node)?),
-            AdminCall::VolumeInfo { name } => AdminResult::Volume(VolumeInfo::from(&*self.volume(&name)?)),
+            AdminCall::VolumeInfo { name } | AdminCall::VolumeCreateDispersed { name, .. } => {
+                AdminResult::Volume(VolumeInfo::from(&*self.volume(&name)?))
+            }
             AdminCall::VolumeRemoveReplicas { .. } | AdminCall::ScraperAdd { .. } => AdminResult::Done {},
             AdminCall::VolumeCreate { name, replica, .. } | AdminCall::VolumeAddReplicas { name, replica, .. } => {
                 let notes = create::notes_on(&*self.state()?, replica);
@@ -413,7 +432,7 @@ impl Manager {
 /// state at the leader, and `cluster status` shows how far each node is.
 fn reads_state(call: &AdminCall) -> bool {
     match call {
-        AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } => true,
+        AdminCall::VolumeList {} | AdminCall::VolumeInfo { .. } | AdminCall::VolumeCreateDispersed { .. } => true,
         // The verdict on health asks the leader itself.
         AdminCall::VolumeStatus { .. } | AdminCall::VolumeHeal { .. } => false,
         AdminCall::VolumeGet { .. } | AdminCall::PeerList {} | AdminCall::ClientList {} => true,

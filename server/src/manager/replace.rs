@@ -18,7 +18,7 @@ use crate::manager::health::{Purpose, assess};
 use crate::manager::node::now_ms;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
 use crate::manager::reset_set::with_names;
-use crate::manager::{CommandId, Manager, creation, former_bricks};
+use crate::manager::{CommandId, Manager, coded_bricks, creation, former_bricks};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_cluster::command::spare::SpareAction;
 use brickfs_cluster::command::{BrickAt, Command, NewBrick, Refusal, ReplaceBrick, apply};
@@ -109,6 +109,7 @@ pub(super) fn replace_brick(
     let replace = ReplaceBrick { old: found.at(), new };
     let command = Command::ReplaceBrick(replace.clone());
     try_out(&state, &command)?;
+    coded_bricks::check_dispensable(volume, found.set, found.member, force)?;
     if !no_compare {
         // A wrong path is refused before the long comparison.
         manager.check_sites(&state, name, force, &site)?;
@@ -206,6 +207,7 @@ pub(super) fn reset_brick(
     let command = Command::RenewBrick(at);
     refuse_if_misplaced(manager, &found, force)?;
     try_out(&state, &command)?;
+    coded_bricks::check_dispensable(found.volume, found.set, found.member, force)?;
     if !manager.volume(name)?.started {
         bail!("volume '{name}' is stopped, so its other replicas cannot be checked: start it first");
     }
@@ -245,6 +247,7 @@ pub fn make_one(
     let volume = next.volume_by_id(replace.old.volume).context("the volume is gone")?;
     let place = volume.map.sets.iter().find_map(|set| Some((set, set.member(replace.new.brick)?)));
     let (set, member) = place.context("the new brick is not in the new state")?;
+    coded_bricks::check_new_brick(volume, member)?;
     let old_mode = checked.existing.map(|(mode, _)| mode);
     let bricks = vec![PendingBrick { path: member.path.clone().into(), old_mode }];
     let brick = Some(replace.new.brick);
@@ -274,7 +277,10 @@ pub fn make_ready(
     let (set, member) = place.context("the brick is gone")?;
     let own = BrickIdentity::of(&volume.map, set, member);
     // The former disk may still be open below the new one.
-    anchors::bypass(Path::new(&member.path), || prepare_disk(state, member, own, made_ms, force))
+    anchors::bypass(Path::new(&member.path), || {
+        coded_bricks::check_new_brick(volume, member)?;
+        prepare_disk(state, member, own, made_ms, force)
+    })
 }
 
 fn prepare_disk(

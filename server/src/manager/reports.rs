@@ -99,6 +99,7 @@ pub(super) fn volume_status(manager: &Manager, name: &str) -> anyhow::Result<Vol
         bricks,
         broken_paths: volume.broken_paths.clone(),
         held_space: space::held(manager, &volume.state)?,
+        coding: brickfs_cluster::coding::CodingStatus::of(volume),
         drained: DrainedSet::list(&volume.state),
         no_majority: observed.raft.no_majority,
     })

@@ -75,7 +75,9 @@ impl Admin for AdminService {
 #[allow(clippy::too_many_lines)] // one short arm for each call
 fn describe(call: &AdminCall) -> Option<String> {
     Some(match call {
-        AdminCall::VolumeCreate { name, bricks, .. } => format!("volume create {name} ({} bricks)", bricks.len()),
+        AdminCall::VolumeCreate { name, bricks, .. } | AdminCall::VolumeCreateDispersed { name, bricks, .. } => {
+            format!("volume create {name} ({} bricks)", bricks.len())
+        }
         AdminCall::VolumeAdopt { order } if !order.check => format!("volume adopt {} {}", order.name, order.brick),
         AdminCall::VolumeAdopt { .. } | AdminCall::VolumeAdoptJob { .. } => return None,
         AdminCall::VolumeStart { name } => format!("volume start {name}"),

@@ -3,6 +3,7 @@
 
 use crate::manager::node::{Node, now_ms};
 use crate::manager::peers::reach::DEAF_AFTER;
+use brickfs_cluster::coding;
 use brickfs_cluster::command::{ChangeSet, Command, Resize, ResizeAction, SetAt};
 use brickfs_cluster::snapshot::healing::delays_join;
 use brickfs_cluster::spares::former::bars_join;
@@ -20,6 +21,7 @@ fn would_change(state: &ClusterState, ask: &SetAsk) -> bool {
     let set = state.volume_by_id(ask.volume).and_then(|volume| volume.map.sets.get(usize::from(ask.set.0)));
     set.is_some_and(|set| !set.is_retired() && apply_change(set, ask.epoch, &ask.change).is_ok_and(|next| next != *set))
         && !delays_join(state, (ask.volume, ask.set), &ask.change, now_ms())
+        && !state.volume_by_id(ask.volume).is_some_and(|volume| coding::delays_join(volume, ask.set, &ask.change))
         && !bars_join(state, (ask.volume, ask.set), &ask.change)
 }
 

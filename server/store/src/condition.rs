@@ -17,6 +17,8 @@ pub trait BrickCondition {
     fn path(&self) -> &Path;
     /// The limits of the brick's file system.
     fn limits(&self) -> FsLimits;
+    /// Whether the brick had stored erasure-coded data before it was opened.
+    fn has_coded(&self) -> bool;
     /// The damage that was found, oldest first.
     fn damage(&self) -> &[String];
     /// Empties that list, after a comparison of the whole brick has healed all that it found.

@@ -141,8 +141,16 @@ fn renew(brick_dir: &Path, identity: &BrickIdentity, made: Timestamp) -> anyhow:
     if exists(&dot)? {
         fs::rename(&dot, former.join(DOT_DIR))?;
     }
+    // Fragments never change and are verified, so they stay. Other bricks may need them to rebuild theirs.
+    let fragments = former.join(crate::fragments::FRAGMENTS_DIR);
+    if exists(&fragments)? {
+        fs::rename(&fragments, next.join("fragments"))?;
+    }
     mark_root(brick_dir, identity, made)?;
     fs::rename(&next, &dot).with_context(|| format!("cannot make {}", dot.display()))?;
+    if exists(&brick_dir.join(crate::fragments::FRAGMENTS_DIR))? {
+        crate::format::note_fragments(brick_dir)?;
+    }
     let former = dot.join(FORMER_DIR);
     tracing::warn!(former = %former.display(), "the brick was reset; its previous contents were set aside: delete them when they are no longer needed");
     seal(brick_dir, made)

@@ -19,10 +19,10 @@ const MANAGER_LAYERS: [&str; 5] = [
     "ticks task_table reserve cluster_db shrink state_copy records raft",
     "settings peers own_address set_ask_queue ca_rotation::staging node hearing node_removal proposals read_index \
      candidacy care certificates join majority node_reports set_asks standstill",
-    "follow bricks resolved_paths brick_path create brick_orders addresses context",
+    "follow bricks resolved_paths brick_path coded_bricks create brick_orders addresses context",
     "audit_text backup ca_rotation clients managing_clients client_paths confirmation locate inspection activity \
      volume_sync adoption creation heal name_check scrub set_care health heal::info scrub::commands former_bricks \
-     reset_set replace spares quotas snapshots mirrors resize replicas stopping restore recovery state_disk reports \
+     dispersed reset_set replace spares quotas snapshots mirrors resize replicas stopping restore recovery state_disk reports \
      figures overview",
     "order_handler admin_versions service peers::door peers::service startup",
 ];

@@ -2,24 +2,22 @@
 
 use super::*;
 use crate::admin::{VolumeInfo, option_values};
+use crate::coding::arrange;
 use crate::command::replicas::{AddReplicas, RemoveReplicas};
-use crate::command::{BrickAt, ChangeSet, CreateVolume, NewBrick, NodeLost, ReplaceBrick, Resize, ResizeAction};
+use crate::command::spare::{SpareAction, check_dispensable};
+use crate::command::{BrickAt, ChangeSet, NewBrick, NodeLost, ReplaceBrick, Resize};
 use crate::command::{SetAt, apply, elastic, replicas};
-use crate::mirror::{Link, Settings};
+use crate::health::ObservedVolume;
 use crate::released::{from_view, to_view};
 use crate::restore::restored_state;
-use crate::snapshot::mirror::Pair;
-use crate::spares::Spare;
 use crate::state::NodeState;
 use crate::stored::read_state;
 use brickfs_common::cluster::state as view;
-use brickfs_common::ids::{BrickId, ClusterId, Gfid, NodeId, SetId};
+use brickfs_common::health::{BrickStatus, Cause};
+use brickfs_common::ids::{ClusterId, NodeId};
 use brickfs_common::membership::set::LeaveReason;
-use brickfs_common::quota::Limits;
+use brickfs_common::membership::transition::SetChange;
 use brickfs_common::scrub::ScrubAction;
-use brickfs_common::snapshot::{Schedule, Series};
-use std::collections::BTreeSet;
-use std::sync::Arc;
 
 const VOLUME: VolumeId = VolumeId([7; 16]);
 
@@ -82,37 +80,6 @@ fn reset(key: Option<&str>) -> Command {
     Command::ResetOption { name: "v".into(), key: key.map(str::to_owned) }
 }
 
-fn snapshot(action: SnapshotAction) -> Command {
-    Command::Snapshot { volume: VOLUME, action, now_ms: 1 }
-}
-
-fn take_snapshot(series: Option<Series>) -> Command {
-    snapshot(SnapshotAction::Create { name: "s".into(), series, allows_copy: true })
-}
-
-fn keep_monthly(monthly: u16) -> Command {
-    snapshot(SnapshotAction::Retain(Retention { monthly, ..Retention::default() }))
-}
-
-fn link() -> Link {
-    let pair = Pair::new(VOLUME, VolumeId([8; 16]));
-    Link { pair, partner: "far:/v".into(), credential: None, settings: Settings::default() }
-}
-
-fn mirror(action: MirrorAction) -> Command {
-    Command::Mirror { volume: VOLUME, action, now_ms: 1 }
-}
-
-fn claim() -> Command {
-    mirror(MirrorAction::Claim { link: link(), seen: None, saved: Some("s".into()), is_return: false })
-}
-
-fn set_quota() -> Command {
-    let (root, home, limits) = (Gfid([1; 16]), SetId(0), Limits::default());
-    let action = QuotaAction::Set { project: 1, root, home, path: "/d".into(), parent: 0, limits };
-    Command::Quota { volume: VOLUME, action }
-}
-
 fn resize(action: ResizeAction) -> Command {
     Command::Resize(Resize { volume: VOLUME, action, now_ms: 1 })
 }
@@ -156,14 +123,17 @@ fn heal(state: &ClusterState, number: u8) -> ClusterState {
 }
 
 #[test]
-fn the_options_change_nothing_but_the_coding_and_are_listed_nowhere() {
+fn the_options_change_only_the_coding_and_the_quorum_and_are_listed_nowhere() {
     let (plain, geometry) = (plain(), Geometry::new(4, 2).unwrap());
     assert_eq!(coding_of(&coded()), Some(Coding { geometry, is_on: true, idle_ms: 60_000 }));
     let state = run(&coded(), &[set(CODING_IDLE, "300ms")]);
     let (before, after) = (&*plain.volumes["v"], &*state.volumes["v"]);
-    assert_eq!(VolumeState { coding: None, ..after.clone() }, *before);
+    assert!(after.map.sets.iter().all(|set| set.min_in_sync() == 1));
+    let off = run(&state, &[set(CODING, "off")]);
+    assert_eq!(VolumeState { coding: None, ..VolumeState::clone(&off.volumes["v"]) }, *before);
     assert!(after.differs_for_bricks(before) && after.differs_for_bricks(&coded().volumes["v"]));
-    assert_eq!(VolumeInfo::from(after), VolumeInfo::from(before));
+    let info = VolumeInfo { kind: "Disperse".into(), coding: Some("4+2".into()), ..VolumeInfo::from(before) };
+    assert_eq!(VolumeInfo::from(after), info);
     assert!(option_values(&after.map.options, None).unwrap().iter().all(|option| !option.key.contains(CODING)));
     assert!(!apply(&state, &set("colour", "red")).unwrap_err().to_string().contains(CODING));
 }
@@ -208,15 +178,15 @@ fn the_bricks_must_form_groups_that_survive_the_loss_of_a_node() {
     let enable = set(CODING, "4+2");
     must_refuse(&volume_on(&[1, 2, 3, 4, 5, 6], 2, 1), &enable, "create a volume with --replica 3");
     must_refuse(&volume_on(&[1, 2, 3, 4, 5, 6], 3, 2), &enable, "is striped");
-    must_refuse(&volume_on(&[1, 2, 3], 3, 1), &enable, "has 3 bricks, but coding 4+2 needs a multiple of 6");
-    must_refuse(&volume_on(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 3, 1), &enable, "has 9 bricks");
+    must_refuse(&volume_on(&[1, 2, 3], 3, 1), &enable, "groups of 6 bricks in volume 'v', and 3 is not");
+    must_refuse(&volume_on(&[1, 2, 3, 4, 5, 6, 7, 8, 9], 3, 1), &enable, "9 is not a multiple");
     run(&volume_on(&[1, 2, 3].repeat(4), 3, 1), &[enable]);
     run(&volume_on(&[1, 2, 3], 3, 1), &[set(CODING, "2+1")]);
     // Only the second group has three bricks on one node.
     let nodes = [[1, 2, 3], [4, 5, 6], [7, 8, 9], [1, 2, 3], [4, 5, 6], [4, 7, 8]].concat();
     run(&volume_on(&nodes, 3, 1), &[set(CODING, "7+2")]);
     let crowded = [&nodes[..9], &[1, 2, 4], &nodes[12..]].concat();
-    must_refuse(&volume_on(&crowded, 3, 1), &set(CODING, "7+2"), "has 3 bricks of one group on node 'n4'");
+    must_refuse(&volume_on(&crowded, 3, 1), &set(CODING, "7+2"), "cannot have 3 bricks on node 'n4'");
 }
 
 #[test]
@@ -227,92 +197,119 @@ fn coding_waits_until_the_bricks_have_stopped_changing() {
     }
     must_refuse(&run(&volume_on(&[1, 2, 3, 4], 2, 1), &[add_replicas(3)]), &enable, "finish that first");
     must_refuse(&restored_state(&plain(), node(1), Vec::new(), true, 1), &enable, "finish that first");
-    must_refuse(&run(&plain(), &[force_out()]), &enable, "bricks have been removed");
-    let replaced = heal(&run(&plain(), &[replace]), 7);
-    must_refuse(&replaced, &enable, "replace-brick v n3:/b/3 --stop");
-    run(&replaced, &[Command::Spare(SpareAction::Forget(at(3))), enable.clone()]);
+    must_refuse(&run(&plain(), &[force_out()]), &set(CODING, "4+2"), "has lost a part of a group");
+    run(&heal(&run(&plain(), &[replace]), 7), std::slice::from_ref(&enable));
     // A brick that is only absent keeps its position and its contents.
     run(&lose(&plain(), 3), &[enable]);
 }
 
 #[test]
-fn coding_can_be_enabled_once_the_unsupported_features_are_gone() {
-    let unmirror = mirror(MirrorAction::Remove { pair: link().pair });
-    let cases = [
-        (set(CHECKSUMS, "off"), "checksums on", set(CHECKSUMS, "on")),
-        (set(READ_CHECK, "open"), "reset v read-check", reset(Some(READ_CHECK))),
-        (take_snapshot(None), "snapshot list v", snapshot(SnapshotAction::Delete { name: "s".into() })),
-        (keep_monthly(1), "snapshot schedule v", keep_monthly(0)),
-        (mirror(MirrorAction::Register(link())), "mirror remove v", unmirror.clone()),
-        (claim(), "mirror remove v", unmirror),
-        (set_quota(), "quota v list", Command::Quota { volume: VOLUME, action: QuotaAction::Remove { project: 1 } }),
-    ];
-    for (uses, advice, remedy) in cases {
-        let state = run(&plain(), &[uses]);
-        must_refuse(&state, &set(CODING, "4+2"), advice);
-        run(&state, &[remedy, set(CODING, "4+2")]);
+fn options_and_replica_counts_that_could_lose_coded_data_are_refused_even_after_coding_off() {
+    for (uses, advice) in [(set(CHECKSUMS, "off"), "checksums on"), (set(READ_CHECK, "open"), "reset v read-check")] {
+        must_refuse(&run(&plain(), &[uses]), &set(CODING, "4+2"), advice);
     }
-    let mut state = plain();
-    Arc::make_mut(state.volumes.get_mut("v").unwrap()).pending_quotas.insert("/d".into(), Limits::default());
-    must_refuse(&state, &set(CODING, "4+2"), "does not support quotas");
-}
-
-/// Commands that a volume without coding accepts, once brick 3 is out of sync and node 7 has a spare.
-fn harmful_commands(state: &ClusterState) -> Vec<(Command, Feature)> {
-    let epochs = state.volumes["v"].map.sets.iter().map(|set| set.epoch).collect();
-    let fewer = RemoveReplicas { volume: VOLUME, replica: 2, bricks: [3, 6].map(brick).into(), epochs, now_ms: 1 };
-    let fill = SpareAction::Fill { replacement: replacement(), room_bytes: 1, is_smaller: false };
-    vec![
-        (take_snapshot(None), Feature::Snapshots),
-        (take_snapshot(Some(Series::Hourly)), Feature::Snapshots),
-        (snapshot(SnapshotAction::Schedule(Schedule { hourly: 1, daily: 0, copy: false })), Feature::Snapshots),
-        (keep_monthly(1), Feature::Snapshots),
-        (mirror(MirrorAction::Register(link())), Feature::Mirrors),
-        (claim(), Feature::Mirrors),
-        (set_quota(), Feature::Quotas),
-        (add_set(), Feature::Resizing),
-        (drain(&[]), Feature::Resizing),
-        (drain(&[1]), Feature::Resizing),
-        (force_out(), Feature::Resizing),
+    let fewer =
+        RemoveReplicas { volume: VOLUME, replica: 2, bricks: [3, 6].map(brick).into(), epochs: vec![1, 1], now_ms: 1 };
+    let commands = [
         (add_replicas(4), Feature::ReplicaCount),
         (Command::RemoveReplicas(fewer), Feature::ReplicaCount),
-        (Command::ReplaceBrick(replacement()), Feature::Replacement),
-        (Command::Spare(SpareAction::Use(replacement())), Feature::Replacement),
-        (Command::Spare(fill), Feature::Replacement),
-        (Command::RenewBrick(at(3)), Feature::Reset),
-        (change(state, SetChange::RenewBrick { brick: brick(3), incarnation: 1, successor: None }), Feature::Reset),
-        (set(CHECKSUMS, "off"), Feature::ChecksumsOff),
         (set(CHECKSUMS, "0"), Feature::ChecksumsOff),
-        (set(READ_CHECK, "open"), Feature::ReadCheck),
         (set(READ_CHECK, "full"), Feature::ReadCheck),
-    ]
-}
-
-#[test]
-fn whatever_could_lose_coded_data_is_refused_even_after_coding_off() {
-    let (path, mount_point) = ("/b/7".to_owned(), "/b".to_owned());
-    let spare = Spare { id: brick(17), node: node(7), path, mount_point, force: false, usage: None };
-    let plain = run(&lose(&plain(), 3), &[Command::Spare(SpareAction::Add(spare.into()))]);
-    let on = run(&plain, &[set(CODING, "4+2")]);
-    for state in [&on, &run(&on, &[set(CODING, "off")])] {
-        for (command, feature) in harmful_commands(&plain) {
-            assert_eq!(apply(&plain, &command).err(), None, "{command:?}");
-            must_refuse(state, &command, &CodingRefusal::Unsupported("v".into(), feature).to_string());
+    ];
+    for state in [coded(), run(&coded(), &[set(CODING, "off")])] {
+        for (command, feature) in &commands {
+            assert_eq!(apply(&plain(), command).err(), None, "{command:?}");
+            must_refuse(&state, command, &CodingRefusal::Unsupported("v".into(), *feature).to_string());
         }
-        let reset = SetChange::ResetSet { from: brick(1), accept_loss: true, last_acked_ms: None };
-        let (stuck, stuck_plain) = (lose(state, 2), lose(&plain, 2));
-        run(&stuck_plain, &[change(&stuck_plain, reset)]);
-        must_refuse(&stuck, &change(&stuck, reset), "does not support reset-brick or reset-set");
-        must_refuse(state, &snapshot(SnapshotAction::Restore { name: "s".into() }), "does not support snapshots");
-        must_refuse(state, &Command::RemoveNode { node: node(3), now_ms: 1 }, "still has bricks");
+        assert!(matches!(replicas::check_addition(&state, &state.volumes["v"], 4, 2), Err(Refusal::Coding(_))));
     }
 }
 
 #[test]
-fn new_bricks_are_refused_before_their_disks_are_examined() {
+fn groups_come_and_go_only_as_a_whole() {
     let state = coded();
-    assert!(matches!(elastic::check_addition(&state.volumes["v"], 6), Err(Refusal::Coding(_))));
-    assert!(matches!(replicas::check_addition(&state, &state.volumes["v"], 4, 2), Err(Refusal::Coding(_))));
+    assert!(matches!(elastic::check_addition(&state.volumes["v"], 3), Err(Refusal::Coding(_))));
+    for command in [drain(&[1]), force_out()] {
+        must_refuse(&state, &command, "also give n1:/b/1 n2:/b/2 n3:/b/3");
+    }
+    let bricks = (7..=12).map(|number| new_brick(number, number - 6)).collect();
+    let grown = run(&state, &[resize(ResizeAction::AddSets { bricks, weights: vec![1, 1] })]);
+    let volume = &grown.volumes["v"];
+    assert!(volume.rebuilding.is_empty() && volume.map.sets.iter().all(|set| set.min_in_sync() == 1));
+    assert_eq!(volume.type_name(), "Distributed-Disperse");
+}
+
+fn rebuilding(state: &ClusterState) -> Vec<u8> {
+    state.volumes["v"].rebuilding.keys().map(|brick| brick.0[0]).collect()
+}
+
+fn rebuilt(state: &ClusterState, number: u8) -> Command {
+    Command::Rebuilt { volume: VOLUME, brick: brick(number), since: state.volumes["v"].rebuilding[&brick(number)] }
+}
+
+#[test]
+fn a_working_brick_stays_until_its_replacement_has_its_fragments_and_a_lost_one_does_not() {
+    let (new, incarnation) = (brick(7), 1);
+    let begun = run(&coded(), &[Command::ReplaceBrick(replacement())]);
+    let healed = run(&begun, &[change(&begun, SetChange::StartCatchUp { brick: new, incarnation })]);
+    let join = |state: &ClusterState| change(state, SetChange::JoinInSync { brick: new, incarnation });
+    must_refuse(&healed, &join(&healed), "does not have all its fragments");
+    let done = run(&healed, &[rebuilt(&healed, 7), join(&healed)]);
+    assert_eq!((done.volumes["v"].map.sets[0].members[2].brick, rebuilding(&done)), (new, vec![]));
+    let lost = lose(&healed, 3);
+    assert_eq!(rebuilding(&run(&lost, &[join(&lost)])), [7]);
+    assert!(rebuilding(&run(&begun, &[Command::EndReplace(at(3))])).is_empty());
+}
+
+#[test]
+fn a_brick_is_rebuilt_again_after_another_reset_or_a_return_even_if_an_earlier_report_comes_late() {
+    let first = run(&coded(), &[Command::RenewBrick(at(3))]);
+    let second = run(&first, &[Command::RenewBrick(at(3))]);
+    must_refuse(&second, &rebuilt(&first, 3), "has got another disk");
+    assert!(rebuilding(&run(&second, &[rebuilt(&second, 3)])).is_empty());
+
+    let replaced = heal(&run(&lose(&coded(), 3), &[Command::ReplaceBrick(replacement())]), 7);
+    let back = SpareAction::Readmit { old: at(7), former: brick(3), purpose: crate::command::spare::Purpose::Return };
+    assert_eq!(rebuilding(&run(&replaced, &[Command::Spare(back)])), [3, 7]);
+}
+
+#[test]
+fn no_replacement_crowds_a_node_and_no_spare_takes_a_brick_whose_fragments_are_needed() {
+    let state = run(&volume_on(&[1, 2, 3, 4, 5, 6, 4, 5, 6], 3, 1), &[set(CODING, "7+2")]);
+    let crowding = ReplaceBrick { old: at(3), new: new_brick(10, 4) };
+    must_refuse(&state, &Command::ReplaceBrick(crowding), "cannot have 3 bricks on node 'n4'");
+
+    let may_take =
+        |state: &ClusterState| check_dispensable(&state.volumes["v"], &state.volumes["v"].map.sets[0], brick(3));
+    let one = run(&coded(), &[Command::RenewBrick(at(5))]);
+    assert_eq!(may_take(&one), Ok(()));
+    assert!(may_take(&run(&one, &[Command::RenewBrick(at(6))])).is_err());
+    assert!(may_take(&lose(&one, 2)).is_err(), "an absent brick may never return");
+}
+
+#[test]
+fn the_verdict_counts_absent_and_incomplete_bricks() {
+    let judge = |state: &ClusterState, absent: &[u8]| {
+        let mut observed = ObservedVolume::new(state.volumes["v"].clone());
+        let present = state.bricks().map(|(_, member)| member).filter(|it| !absent.contains(&it.brick.0[0]));
+        observed.bricks.extend(present.map(|member| (member.brick, BrickStatus::new(SetId(0), member))));
+        let faults = Group::of(&observed.state, SetId(0)).unwrap().faults(&observed);
+        (crate::coding::CodingStatus::of(&observed).unwrap().failures_left, faults.first().map(|fault| fault.cause))
+    };
+    let (whole, reset) = (coded(), run(&coded(), &[Command::RenewBrick(at(3))]));
+    assert_eq!([judge(&whole, &[]), judge(&whole, &[1])], [(2, None), (1, Some(Cause::LessRedundancy))]);
+    assert_eq!(judge(&reset, &[4]), (0, Some(Cause::LessRedundancy)));
+    assert_eq!(judge(&reset, &[1, 4]), (0, Some(Cause::TooFewFragments)));
+}
+
+#[test]
+fn bricks_that_are_given_node_by_node_are_spread_over_the_sets() {
+    let arranged = |text: &str| {
+        let mut bricks = Vec::from_iter(text.chars());
+        arrange(&mut bricks, Geometry::new(4, 2).unwrap(), |brick| brick.to_lowercase().to_string());
+        String::from_iter(bricks)
+    };
+    assert_eq!(["aAbBcC", "cbaCBA", "fedcbaaAbBcd"].map(arranged), ["abcABC", "cbaCBA", "fedcbaabcABd"]);
 }
 
 #[test]
@@ -325,7 +322,7 @@ fn failover_heals_scrubs_and_other_volumes_keep_working() {
     let scrub = Command::Scrub { name: name(), action: ScrubAction::Start, seen: None, now_ms: 1 };
     let options = [set(CHECKSUMS, "on"), set(READ_CHECK, "off"), set("min-in-sync", "1")];
     let after = run(&healed, &[change(&healed, SetChange::PromotePrimary { brick: brick(1) }), scrub]);
-    let after = run(&run(&after, &options), &[keep_monthly(0), snapshot(SnapshotAction::DropPrevious {})]);
+    let after = run(&after, &options);
     assert!(after.volumes["v"].members().eq(state.volumes["v"].members()) && coding_of(&after) == coding_of(&state));
 
     let (id, bricks) = (VolumeId([8; 16]), vec![new_brick(9, 9)]);
@@ -349,7 +346,25 @@ fn every_stored_form_keeps_the_coding_and_an_older_release_refuses_it() {
     let coding = stored["volumes"]["v"].as_object_mut().unwrap().remove("coding").unwrap();
     let geometry = serde_json::json!({ "data": 4, "parity": 2, "cell_bytes": 65_536, "segment_rows": 256 });
     assert_eq!(coding, serde_json::json!({ "geometry": geometry, "is_on": true, "idle_ms": 60_000 }));
-    assert_eq!(stored["volumes"], serde_json::to_value(plain()).unwrap()["volumes"]);
     let old = serde_json::to_string(&ClusterState { cluster_version: 9, ..plain() }).unwrap();
     assert!(!old.contains(CODING), "{old}");
+}
+
+#[test]
+fn a_brick_that_drops_out_during_its_replacement_is_awaited_if_the_group_needs_it() {
+    let (new, incarnation) = (brick(7), 1);
+    let replace = Command::ReplaceBrick(ReplaceBrick { old: BrickAt { now_ms: 0, ..at(3) }, ..replacement() });
+    let begun = run(&coded(), &[replace, Command::RenewBrick(at(5)), Command::RenewBrick(at(6))]);
+    let state = lose(&run(&begun, &[change(&begun, SetChange::StartCatchUp { brick: new, incarnation })]), 3);
+    must_refuse(&state, &change(&state, SetChange::JoinInSync { brick: new, incarnation }), "all its fragments");
+}
+
+#[test]
+fn the_restore_of_a_snapshot_leaves_the_bricks_complete() {
+    let (old, mut new) = (coded(), coded());
+    let map = &mut Arc::make_mut(new.volumes.get_mut("v").unwrap()).map;
+    map.id = VolumeId([8; 16]);
+    map.sets.iter_mut().flat_map(|set| set.bricks_mut()).for_each(|member| member.incarnation += 1);
+    follow(&old, &mut new);
+    assert!(rebuilding(&new).is_empty());
 }

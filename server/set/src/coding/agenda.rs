@@ -2,14 +2,20 @@
 
 use brickfs_common::ids::Gfid;
 use brickfs_store::limit::Limit;
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Most segments, and most files. What does not fit is found by a walk or a sweep.
 const ENTRIES_MAX: Limit<usize> = Limit { real: 65_536, small: 16 };
+
+/// Less data than this stays replicated, because each fragment costs an inode and a header.
+pub const CODED_BYTES_MIN: Limit<u64> = Limit { real: 1 << 20, small: 1 };
+/// Even under pressure, a segment has to be idle for this long. Its writer would otherwise undo each attempt.
+const QUIET: Duration = Duration::from_millis(100);
+/// Writers wait for a coder that keeps failing for no longer than this.
+const STALL_MAX: Duration = Duration::from_secs(10);
 
 /// A file, and the number of a segment in it.
 pub type SegmentRef = (Gfid, u32);
@@ -47,14 +53,27 @@ impl Inbox {
     }
 }
 
+/// A segment that waits.
+struct Entry {
+    changed: Instant,
+    /// Its place in `Agenda::order`.
+    since: Instant,
+    /// An estimate of its plain data.
+    bytes: u64,
+}
+
 /// See the module.
 #[derive(Default)]
 pub struct Agenda {
-    /// When each segment has changed last.
-    changed: BTreeMap<SegmentRef, Instant>,
+    changed: BTreeMap<SegmentRef, Entry>,
     /// The segments, each by the time from which its idle time counts. A further change does not move it, so that a write
     /// costs one lookup. The segment that the coder has taken is not in here.
     order: BTreeSet<(Instant, SegmentRef)>,
+    /// The segments whose coding is expected to free space, and the last of them that was taken early.
+    large: BTreeSet<SegmentRef>,
+    last_urgent: Option<SegmentRef>,
+    /// Since when all attempts have failed.
+    stalled_since: Option<Instant>,
     garbage: BTreeSet<Gfid>,
     has_dropped_segments: bool,
     has_dropped_garbage: bool,
@@ -63,13 +82,16 @@ pub struct Agenda {
 }
 
 impl Agenda {
-    /// Notes a change of data.
-    pub fn note_change(&mut self, segment: SegmentRef, now: Instant) {
+    /// Notes a change of data, with the bytes that it has written and the size of a segment.
+    pub fn note_change(&mut self, segment: SegmentRef, (written, limit): (u64, u64), now: Instant) {
         let is_full = self.changed.len() >= ENTRIES_MAX.get();
         match self.changed.get_mut(&segment) {
-            Some(changed) => *changed = now,
+            Some(entry) => {
+                (entry.changed, entry.bytes) = (now, limit.min(entry.bytes + written));
+                self.large.extend((written > 0 && entry.bytes >= CODED_BYTES_MIN.get()).then_some(segment));
+            }
             None if is_full => self.has_dropped_segments = true,
-            None => self.add(segment, now),
+            None => self.add(segment, written, now),
         }
     }
 
@@ -78,11 +100,12 @@ impl Agenda {
         self.changed.len() < ENTRIES_MAX.get() / 2
     }
 
-    /// Adds a segment whose last change is not known, unless it waits already.
-    pub fn add(&mut self, segment: SegmentRef, now: Instant) {
-        if let Entry::Vacant(entry) = self.changed.entry(segment) {
-            entry.insert(now);
+    /// Adds a segment with so much plain data, unless it waits already. Its last change is not known.
+    pub fn add(&mut self, segment: SegmentRef, bytes: u64, now: Instant) {
+        if let btree_map::Entry::Vacant(vacant) = self.changed.entry(segment) {
+            vacant.insert(Entry { changed: now, since: now, bytes });
             self.order.insert((now, segment));
+            self.large.extend((bytes >= CODED_BYTES_MIN.get()).then_some(segment));
         }
     }
 
@@ -90,26 +113,71 @@ impl Agenda {
     pub fn take_idle(&mut self, now: Instant, idle: Duration) -> Option<(SegmentRef, Instant)> {
         while let Some(&(since, segment)) = self.order.first().filter(|(since, _)| *since + idle <= now) {
             self.order.pop_first();
-            match self.changed.get(&segment) {
-                Some(&changed) if changed > since => _ = self.order.insert((changed, segment)),
-                Some(&changed) => return Some((segment, changed)),
+            match self.changed.get(&segment).map(|entry| entry.changed) {
+                Some(changed) if changed > since => self.postpone(segment, changed),
+                Some(changed) => return Some((segment, changed)),
                 None => {}
             }
         }
         None
     }
 
+    /// The same without the idle time, for a segment that frees space. They take turns, so that a failing one blocks no other.
+    pub fn take_urgent(&mut self, now: Instant) -> Option<(SegmentRef, Instant)> {
+        let later = self.last_urgent.iter().flat_map(|last| self.large.range(last..).skip_while(move |it| *it == last));
+        let mut entries = later.chain(&self.large).filter_map(|segment| Some((*segment, self.changed.get(segment)?)));
+        let (segment, entry) = entries.find(|(_, entry)| entry.changed + QUIET <= now)?;
+        let taken = (segment, entry.changed);
+        self.order.remove(&(entry.since, segment));
+        self.last_urgent = Some(segment);
+        Some(taken)
+    }
+
     /// Forgets a segment that was taken, unless it has changed again.
     pub fn finish(&mut self, segment: SegmentRef, changed: Instant) {
-        match self.changed.get(&segment) {
-            Some(&later) if later > changed => _ = self.order.insert((later, segment)),
-            _ => _ = self.changed.remove(&segment),
+        self.large.remove(&segment);
+        match self.changed.get_mut(&segment).filter(|entry| entry.changed > changed) {
+            Some(entry) => {
+                (entry.bytes, entry.since) = (0, entry.changed);
+                self.order.insert((entry.since, segment));
+            }
+            None => _ = self.changed.remove(&segment),
         }
     }
 
     /// Puts a segment back, to be taken one idle time after `from`.
     pub fn postpone(&mut self, segment: SegmentRef, from: Instant) {
-        self.order.insert((from, segment));
+        if let Some(entry) = self.changed.get_mut(&segment) {
+            entry.since = from;
+            self.order.insert((from, segment));
+        }
+    }
+
+    /// Notes that writers must not wait for a segment, because it cannot be coded now.
+    pub fn give_up_hurry(&mut self, segment: SegmentRef) {
+        self.large.remove(&segment);
+    }
+
+    /// Notes whether an attempt under pressure has failed.
+    pub fn note_stall(&mut self, is_stalled: bool, now: Instant) {
+        self.stalled_since = self.stalled_since.or(Some(now)).filter(|_| is_stalled);
+    }
+
+    /// Whether the coder works, and has at least so much plain data to hurry with.
+    pub fn can_free(&self, bytes: u64, now: Instant) -> bool {
+        let sizes = self.large.iter().filter_map(|segment| Some(self.changed.get(segment)?.bytes));
+        let mut sums = sizes.scan(0, |sum, size| Some(*sum + size).inspect(|next| *sum = *next));
+        self.stalled_since.is_none_or(|since| now < since + STALL_MAX) && sums.any(|sum| sum >= bytes)
+    }
+
+    /// Whether any segment waits.
+    pub fn has_segments(&self) -> bool {
+        !self.changed.is_empty()
+    }
+
+    /// The plain data that is going to be coded.
+    pub fn waiting_bytes(&self) -> u64 {
+        self.changed.values().map(|entry| entry.bytes).filter(|bytes| *bytes >= CODED_BYTES_MIN.get()).sum()
     }
 
     /// Notes that a file may have fragments which it no longer needs.
@@ -159,15 +227,33 @@ mod tests {
 
     const IDLE: Duration = Duration::from_secs(60);
     const SEGMENT: SegmentRef = (Gfid([1; 16]), 0);
+    const WRITE: (u64, u64) = (1 << 20, 64 << 20);
+
+    #[test]
+    fn writers_wait_only_for_written_segments_and_not_for_a_coder_that_keeps_failing() {
+        let (mut agenda, start) = (Agenda::default(), Instant::now());
+        agenda.note_change(SEGMENT, (0, WRITE.1), start);
+        assert!(!agenda.can_free(0, start));
+        agenda.note_change(SEGMENT, WRITE, start);
+        assert!(agenda.can_free(WRITE.0, start) && !agenda.can_free(WRITE.0 + 1, start));
+        assert_eq!([agenda.take_urgent(start), agenda.take_urgent(start + QUIET)], [None, Some((SEGMENT, start))]);
+        agenda.postpone(SEGMENT, start);
+        agenda.note_stall(true, start);
+        agenda.note_stall(true, start + STALL_MAX / 2);
+        assert!(agenda.can_free(0, start + STALL_MAX / 2) && !agenda.can_free(0, start + STALL_MAX));
+        agenda.take_urgent(start + QUIET).unwrap();
+        agenda.finish(SEGMENT, start);
+        assert_eq!((agenda.take_idle(start + IDLE, IDLE), agenda.waiting_bytes()), (None, 0));
+    }
 
     #[test]
     fn a_segment_is_due_once_it_has_been_idle_and_stays_if_it_changes_while_it_is_coded() {
         let (mut agenda, start) = (Agenda::default(), Instant::now());
-        agenda.note_change(SEGMENT, start);
-        agenda.note_change(SEGMENT, start + IDLE / 2);
+        agenda.note_change(SEGMENT, WRITE, start);
+        agenda.note_change(SEGMENT, WRITE, start + IDLE / 2);
         assert_eq!(agenda.take_idle(start + IDLE, IDLE), None);
         assert_eq!(agenda.take_idle(start + 2 * IDLE, IDLE), Some((SEGMENT, start + IDLE / 2)));
-        agenda.note_change(SEGMENT, start + 2 * IDLE);
+        agenda.note_change(SEGMENT, WRITE, start + 2 * IDLE);
         agenda.finish(SEGMENT, start + IDLE / 2);
         assert_eq!(agenda.take_idle(start + 3 * IDLE, IDLE), Some((SEGMENT, start + 2 * IDLE)));
         agenda.finish(SEGMENT, start + 2 * IDLE);
@@ -177,7 +263,8 @@ mod tests {
     #[test]
     fn what_does_not_fit_is_reported_once() {
         let mut agenda = Agenda::default();
-        (0..=ENTRIES_MAX.get() as u32).for_each(|number| agenda.note_change((SEGMENT.0, number), Instant::now()));
+        (0..=ENTRIES_MAX.get() as u32)
+            .for_each(|number| agenda.note_change((SEGMENT.0, number), WRITE, Instant::now()));
         assert_eq!([agenda.take_overflows(), agenda.take_overflows()], [(true, false), (false, false)]);
     }
 }

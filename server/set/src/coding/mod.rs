@@ -2,10 +2,14 @@
 //! the work. Nothing here is stored: a new primary finds its work by walking the brick.
 
 mod agenda;
+mod holdings;
+mod pressure;
 mod thaws;
 
 use agenda::Inbox;
-pub use agenda::{Agenda, OwnAgenda, SegmentRef};
+pub use agenda::{Agenda, CODED_BYTES_MIN, OwnAgenda, SegmentRef};
+pub use holdings::{Flaw, Holdings, Position, Scrubbed, SharedHoldings};
+pub use pressure::{AwaitsCoder, is_pressed};
 pub use thaws::{Thaws, Wanted};
 
 use crate::SetEngine;
@@ -13,9 +17,10 @@ use crate::admission::rules::{Obstacle, Rule, Verdict};
 use crate::commit::Change;
 use brickfs_coding::map::{RowMap, SEGMENTS_MAX, Segment, bytes_of, covered};
 use brickfs_common::attr::Timestamp;
-use brickfs_common::coding::Coding;
+use brickfs_common::coding::{BrickCoding, Coding};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
+use brickfs_common::scrub::damage::{MARKS_SHOWN, Mark};
 use brickfs_records::effect::{Effect, Stamp, Step};
 use brickfs_records::meta::{HAS_CAPABILITY, HAS_ROW_MAP};
 use brickfs_replication::key::{Key, TO_END};
@@ -32,6 +37,7 @@ pub struct State {
     settings: Option<Coding>,
     inbox: Inbox,
     thaws: Thaws,
+    holdings: SharedHoldings,
     /// The segment that is being coded, as long as nothing has changed it.
     unchanged: Option<(Gfid, Range<u64>)>,
 }
@@ -45,6 +51,11 @@ impl State {
     /// The rows that requests wait for.
     pub fn thaws(&self) -> &Thaws {
         &self.thaws
+    }
+
+    /// The brick's own fragments.
+    pub fn holdings(&self) -> &SharedHoldings {
+        &self.holdings
     }
 
     /// Whether this range is watched, and has not changed.
@@ -94,6 +105,11 @@ impl SetEngine {
         self.coding.unchanged = Some((gfid, range));
     }
 
+    /// Makes the running attempt to code a segment fail.
+    pub fn interrupt_coder(&mut self) {
+        self.coding.unchanged = None;
+    }
+
     /// See `Thaws::begin`.
     pub fn begin_thaw(&mut self, gfid: Gfid) -> Option<Arc<()>> {
         self.coding.thaws.begin(gfid)
@@ -135,6 +151,27 @@ pub(crate) fn undo_failed_write(store: &mut dyn WritableStore, effect: &Effect) 
     // The file keeps its position, because the backups never get this effect.
     let position = store.meta(&Gfid(*gfid))?.position;
     store.apply(rows, &Stamp { position, time: effect.time })
+}
+
+/// What the status says about a brick.
+pub fn describe(engine: &SetEngine) -> BrickCoding {
+    let mut status = BrickCoding {
+        has_small_xattrs: engine.disk().limits().xattrs_bytes != u64::MAX,
+        has_coded: engine.disk().has_coded() && engine.coding.holdings.with(|it| it.may_have_fragments()),
+        ..BrickCoding::default()
+    };
+    let Some(Coding { geometry, is_on, .. }) = engine.coding.settings else { return status };
+    status.waiting_bytes = engine.coding.inbox.with(|agenda| agenda.waiting_bytes()).filter(|_| is_on).unwrap_or(0);
+    engine.coding.holdings.with(|holdings| {
+        let lost = holdings.flaws().iter().filter(|(_, flaw)| **flaw == Flaw::Lost).map(|(key, _)| {
+            let Range { start, end } = bytes_of(geometry, key.segment, 0..geometry.segment_rows());
+            (key.set, Mark { gfid: key.gfid, start, end })
+        });
+        (status.lost_count, status.lost) = (lost.clone().count(), lost.take(MARKS_SHOWN).collect());
+        (status.fragment_bytes, status.is_incomplete) = (holdings.bytes(), holdings.is_incomplete());
+        status.scrubbing_bytes = holdings.scrubbing_bytes();
+    });
+    status
 }
 
 /// Holds a change of coded rows until they are plain again, and tells the coder about all changes of data.
@@ -193,6 +230,7 @@ impl Rule for CodedRows {
         if change.author().is_none() && matches!(change.steps(), [Step::Fallocate { .. }, Step::Rows { .. }]) {
             return;
         }
+        let is_write = matches!(change.steps(), [Step::Write { .. }, ..]) && !ends_with_rows(change);
         for key in change.keys() {
             let Key::Data { gfid, start, end } = *key else { continue };
             set.coding.unchanged.take_if(|(file, watched)| *file == gfid && start < watched.end && watched.start < end);
@@ -205,7 +243,11 @@ impl Rule for CodedRows {
             }
             let number = |offset: u64| (offset / geometry.segment_bytes()).min(SEGMENTS_MAX.into()) as u32;
             for segment in number(start)..SEGMENTS_MAX.min(number(end - 1) + 1) {
-                set.coding.inbox.with(|agenda| agenda.note_change((gfid, segment), Instant::now()));
+                let whole = bytes_of(geometry, segment, 0..geometry.segment_rows());
+                // Rows that a thaw has written back are about to be changed, so the coder must not hurry to take them again.
+                let written = if is_write { end.min(whole.end) - start.max(whole.start) } else { 0 };
+                let limit = geometry.segment_bytes();
+                set.coding.inbox.with(|agenda| agenda.note_change((gfid, segment), (written, limit), Instant::now()));
             }
         }
     }

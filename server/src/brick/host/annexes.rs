@@ -61,14 +61,17 @@ fn map_for(map: &VolumeMap, brick: BrickId) -> VolumeMap {
     map
 }
 
-/// An annex leads no set, so it asks its real node only for the old brick's images.
+/// An annex leads no set, so it asks its real node only for the old brick's images, and for fragments.
 fn context_for(real: &Context, brick: BrickId) -> Arc<Context> {
     let (own_node, remote, images) = (real.node, real.ways.ask.clone(), real.images.clone());
-    let runtime = real.scheduler.handle().clone();
+    let (runtime, host) = (real.scheduler.handle().clone(), real.host.clone());
     let ask: AskNode = Arc::new(
         move |node: NodeId, volume: VolumeId, set: SetId, call: PeerCall| -> BoxFuture<Result<PeerReply, Stop>> {
             if node != own_node {
                 return remote(node, volume, set, call);
+            }
+            if matches!(call, PeerCall::Fragment(_)) {
+                return super::ask_neighbour(&host, volume, set, call);
             }
             let PeerCall::Image(call) = call else { return Box::pin(std::future::ready(Err(Stop::UNAVAILABLE))) };
             let reply = images.serve(call);
@@ -87,6 +90,7 @@ fn context_for(real: &Context, brick: BrickId) -> Arc<Context> {
         images: real.images.clone(),
         holders: real.holders.clone(),
         clock: real.clock.clone(),
+        host: real.host.clone(),
         is_annex: true,
         is_voter_lost: AtomicBool::new(false),
     })

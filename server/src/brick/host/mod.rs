@@ -71,7 +71,7 @@ use brickfs_volume::images::{self, Images};
 use brickfs_volume::{BoxFuture, PeerCall, PeerReply};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 /// The volumes of this node.
 pub struct Host {
@@ -94,6 +94,8 @@ struct Context {
     images: Arc<Images>,
     holders: Arc<holders::Holders>,
     clock: Arc<clock::Clock>,
+    /// For the calls between an annex and the node's other bricks.
+    host: Weak<Host>,
     /// Whether this is the context of an annex, with a made-up node.
     is_annex: bool,
     /// See `Host::note_voter_lost`.
@@ -123,6 +125,15 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// Passes a call about fragments to another brick of this node, which may be in an annex.
+fn ask_neighbour(host: &Weak<Host>, id: VolumeId, set: SetId, call: PeerCall) -> BoxFuture<Result<PeerReply, Stop>> {
+    match host.upgrade() {
+        // The call's data is counted in the caller's shard.
+        Some(host) => host.serve_peer(id, set, call, 0),
+        None => Box::pin(std::future::ready(Err(Stop::UNAVAILABLE))),
+    }
+}
+
 fn images_of(id: NodeId, ways: &Ways, scheduler: Arc<Scheduler>) -> Arc<Images> {
     let new_lane = Box::new(move |threads| -> images::Lane {
         let lane = scheduler.lane(threads);
@@ -144,10 +155,13 @@ impl Host {
         rustix::process::umask(rustix::fs::Mode::empty());
         let images = images_of(node, &ways, scheduler.clone());
         let (scheduler, holders, is_voter_lost) = (scheduler.clone(), Arc::default(), AtomicBool::new(false));
-        let context =
-            Context { node, ways, images, scheduler, holders, clock: Arc::default(), is_annex: false, is_voter_lost };
-        let (context, nodes, table) = (Arc::new(context), Mutex::default(), Mutex::default());
-        Arc::new(Host { cluster, identity_path, closed_comparisons: Default::default(), context, nodes, table })
+        Arc::new_cyclic(|host| {
+            let (host, clock) = (host.clone(), Arc::default());
+            let context =
+                Context { node, ways, images, scheduler, holders, clock, host, is_annex: false, is_voter_lost };
+            let (context, nodes, table) = (Arc::new(context), Mutex::default(), Mutex::default());
+            Host { cluster, identity_path, closed_comparisons: Default::default(), context, nodes, table }
+        })
     }
 
     /// This node.
@@ -336,7 +350,9 @@ impl Host {
             let reply = self.context.images.serve(call);
             return Box::pin(async move { reply.await.map(PeerReply::Image) });
         }
-        match self.served(id) {
+        let served =
+            if let PeerCall::Fragment(call) = &call { self.served_with(id, call.brick()) } else { self.served(id) };
+        match served {
             Some(served) => served.shard_of(to).serve_peer(to, call, bytes),
             // Not yet, or not any more: the caller tries again.
             None => Box::pin(std::future::ready(Err(Stop::UNAVAILABLE))),

@@ -8,7 +8,7 @@ use brickfs_transport::round_trips;
 use brickfs_volume::rebalance::driver;
 use brickfs_volume::recovery::transactions;
 use brickfs_volume::replication::leaseless_reads;
-use brickfs_volume::{quotas, snapshots, stripes};
+use brickfs_volume::{coding, quotas, snapshots, stripes};
 use futures::executor::block_on;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -40,13 +40,14 @@ enum When {
 type Step = fn(&Served, &Shard, u64);
 
 /// Each is a job of its own: a barrier waits for disks and other nodes, but a lease must end in time.
-const STEPS: [(When, Step); 13] = [
+const STEPS: [(When, Step); 14] = [
     (When::EverySecond, |served, shard, _| tick_clients(served, shard)),
     (When::EverySecond, |_, shard, _| block_on(transactions::settle_unfinished(&shard.volume))),
     (When::EverySecondOrNewMap, open_bricks),
     (When::EverySecond, |_, shard, _| quotas::tick_usage(&shard.volume)),
     (When::EverySecond, |_, shard, _| block_on(quotas::watch::run(&shard.volume, &shard.ways.propose))),
     (When::EverySecond, |_, shard, _| snapshots::healing::tick(&shard.volume, &shard.ways.propose)),
+    (When::EverySecond, |_, shard, _| coding::keep_fragments(&shard.volume, &shard.ways.propose)),
     (When::EverySecond, |_, shard, _| block_on(stripes::reaper::run(&shard.volume))),
     (When::EverySecond, |_, shard, _| block_on(transactions::pass_barriers(&shard.volume))),
     (When::EverySecond, |_, shard, round| {

@@ -83,7 +83,7 @@ pub struct Shard {
 /// The way from a shard to other sets. Those of the node's other shards are called like those of another node, and are
 /// away until the whole volume is open.
 fn ask_from(served: &Arc<Served>, index: usize) -> AskNode {
-    let silence = served.silence.clone();
+    let (silence, host) = (served.silence.clone(), served.context.host.clone());
     let (own_node, remote, served) = (served.context.node, served.context.ways.ask.clone(), Arc::downgrade(served));
     Arc::new(move |node: NodeId, volume: VolumeId, set: SetId, call: PeerCall| {
         if silence.has_begun() {
@@ -91,6 +91,9 @@ fn ask_from(served: &Arc<Served>, index: usize) -> AskNode {
         }
         if node != own_node {
             return remote(node, volume, set, call);
+        }
+        if matches!(call, PeerCall::Fragment(_)) {
+            return super::ask_neighbour(&host, volume, set, call);
         }
         match served.upgrade().filter(|served| served.is_open() && served.index_of(set) != index) {
             // The call's data is counted in the caller's shard.

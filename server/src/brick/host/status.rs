@@ -17,6 +17,7 @@ pub(super) fn brick_status(node: NodeId, set: &SetMap, slot: &Slot) -> Option<Br
     match slot {
         Slot::Open(engine) => {
             status = describe(engine, status);
+            status.coding = brickfs_set::coding::describe(engine);
             status.jobs = engine.jobs().list();
             status.faults.extend(status.jobs.iter().filter_map(JobStatus::fault));
             status.set_faults.extend(lost::faults(engine));

@@ -15,7 +15,7 @@ use crate::manager::context::{propose, was_applied};
 use crate::manager::create::{Site, make_brick, place_bricks, undo};
 use crate::manager::node::now_ms;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
-use crate::manager::{BrickOrder, CommandId, Manager, replace};
+use crate::manager::{BrickOrder, CommandId, Manager, coded_bricks, replace};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_cluster::command::elastic::check_addition;
 use brickfs_cluster::command::{NewBrick, ResizeAction, apply};
@@ -67,9 +67,15 @@ fn check_add(
     let volume = manager.volume(order.name)?;
     check_replica(&volume, order.replica)?;
     check_addition(&volume, order.bricks.len())?;
-    let placed = place_bricks(state, volume.replica, order.bricks)?;
+    let arranged = volume.coding.map(|coding| coded_bricks::arranged(coding.geometry, order.bricks));
+    let placed = place_bricks(state, volume.replica, arranged.as_deref().unwrap_or(order.bricks))?;
     manager.check_reachable(&placed)?;
     let sites = manager.check_sites(state, order.name, order.force, &placed)?;
+    if volume.coding.is_some() {
+        coded_bricks::refuse_small_xattrs(
+            placed.iter().zip(&sites).map(|((_, it), site)| (it, site.has_small_xattrs)),
+        )?;
+    }
     let disks = checks::check_sets_ready(manager, &volume)?;
     let disk = |site: &Site| Disk {
         node: site.node,

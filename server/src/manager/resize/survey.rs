@@ -94,6 +94,13 @@ fn prepare_survey(manager: &Manager, order: &SurveyOrder<'_>) -> anyhow::Result<
         let layout =
             if is_removal { map.layout_without(&weights_of(map), &leaving) } else { map.coming_layout().clone() };
         let surveys = host.survey(map.id, &layout, &leaving).map_err(|failure| set_failed(map, failure))?;
-        Ok(SurveyAnswer::Plan(compute_plan(map, &leaving, &surveys, &disks, &held)))
+        Ok(SurveyAnswer::Plan(compute_plan(
+            map,
+            &leaving,
+            &surveys,
+            &disks,
+            &held,
+            volume.coding.filter(|it| it.is_on).map(|it| it.geometry),
+        )))
     }))
 }

@@ -12,7 +12,7 @@ use brickfs_common::versions::CLUSTER_VERSION_0_4;
 use brickfs_jobs::{Host, Job, JobKind, Step, Task};
 use brickfs_lifecycle::checksums::suspect_images;
 use brickfs_set::scrub::Reader;
-use brickfs_volume::Volume;
+use brickfs_volume::{Volume, coding};
 use futures::executor::block_on;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -157,7 +157,22 @@ impl BrickPass {
             job.run(self, &mut Reading { pass: self, progress, shard, reader, disk, turn: None, found_damage: false }),
         );
         job.finish();
-        (progress.phase == Phase::Comparing).then_some(())
+        (progress.phase == Phase::Comparing).then_some(())?;
+        self.await_fragments(progress)
+    }
+
+    /// Has the brick verify its erasure-coded fragments, and waits for the end.
+    fn await_fragments(&self, progress: &mut Progress) -> Option<()> {
+        loop {
+            self.wanted()?;
+            let shard = self.scrubber.host()?.shard_with(self.volume, self.set)?;
+            let scrubbed = coding::scrub(&shard, self.set, self.pass)?;
+            if scrubbed.is_done {
+                progress.bytes += scrubbed.bytes;
+                return Some(());
+            }
+            sleep(POLL_MIN);
+        }
     }
 
     /// Waits until this brick has no more than so many damaged ranges, or its repair makes no progress.

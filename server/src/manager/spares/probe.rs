@@ -116,7 +116,8 @@ fn measure(dir: &Path) -> anyhow::Result<SpareDisk> {
     let space = rustix::fs::statvfs(dir)?;
     let [available_bytes, total_bytes] =
         [space.f_bavail, space.f_blocks].map(|blocks| blocks.saturating_mul(space.f_frsize));
-    Ok(SpareDisk { available_bytes, total_bytes, has_reflinks, ..SpareDisk::default() })
+    let has_small_xattrs = crate::manager::coded_bricks::has_small_xattrs(dir)?;
+    Ok(SpareDisk { available_bytes, total_bytes, has_reflinks, has_small_xattrs, ..SpareDisk::default() })
 }
 
 /// Unlike a device number, the mount point stays the same across reboots.

@@ -7,6 +7,7 @@ use crate::manager::create::node_names;
 use crate::manager::node::{look_at_all, name_of};
 use crate::manager::peers::look::Look;
 use anyhow::Context as _;
+use brickfs_cluster::coding::Group;
 use brickfs_cluster::state::ClusterState;
 use brickfs_cluster::stop_report::{REASONS_SHOWN, StopReason, StopReport};
 use brickfs_common::cluster::map::{MemberMap, SetMap, VolumeMap};
@@ -22,7 +23,9 @@ pub fn run(manager: &Manager, name: Option<&str>) -> anyhow::Result<StopReport> 
         state.node_by_name(name).with_context(unknown)
     })?;
     let applied = manager.node.member.status().applied;
-    let conditions = ask_replicas(manager, &state, sets_on(&state, target))?;
+    let groups = || groups_on(&state, target);
+    let neighbours = groups().flat_map(|(map, group)| group.sets.iter().map(move |set| (map, set)));
+    let conditions = ask_replicas(manager, &state, sets_on(&state, target).chain(neighbours))?;
     let node = manager.node.clone();
     let mut looks = manager.block_on(async move { look_at_all(&node).await })?;
     looks.retain(|node, _| *node != target && state.nodes.contains_key(node));
@@ -41,6 +44,7 @@ pub fn run(manager: &Manager, name: Option<&str>) -> anyhow::Result<StopReport> 
     reasons.extend(check_majority(&state, target, &Vec::from_iter(raft.voters), applied, &looks));
     reasons.extend(check_connections(&state, &looks));
     reasons.extend(sets_on(&state, target).filter_map(|(map, set)| check_set(map, set, target, &conditions)));
+    reasons.extend(groups().filter_map(|(map, group)| check_group(map, group, target, &conditions)));
     let reasons_count = reasons.len();
     reasons.truncate(REASONS_SHOWN);
     Ok(StopReport { node: name_of(&state, target), safe: reasons_count == 0, reasons, reasons_count })
@@ -101,4 +105,30 @@ fn check_set(map: &VolumeMap, set: &SetMap, target: NodeId, conditions: &Conditi
     };
     let message = format!("volume {}, set {}: {text}", map.name, set.id);
     Some(StopReason { volume: Some(map.name.clone()), set: Some(set.id), ..reason(kind, &message) })
+}
+
+/// The erasure-coded groups of started volumes that have a brick on the node.
+fn groups_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item = (&VolumeMap, Group<'_>)> {
+    let started = state.volumes.values().filter(|volume| volume.started);
+    let groups = started.flat_map(|volume| Group::all(volume).map(|group| (&volume.map, group)));
+    groups.filter(move |(_, group)| group.members().any(|member| member.node == node))
+}
+
+fn check_group(map: &VolumeMap, group: Group<'_>, target: NodeId, conditions: &Conditions) -> Option<StopReason> {
+    let serves = |member: &&MemberMap| {
+        conditions.get(&member.brick).is_some_and(|it| {
+            it.is_intact && !it.lacks_fragments && it.readiness.is_none_or(|readiness| !readiness.is_stopping)
+        })
+    };
+    let count = group.complete().filter(|member| member.node != target).filter(serves).count();
+    let (needed, set) = (usize::from(group.geometry.data()), group.sets[0].id);
+    let message = format!(
+        "volume {}, set {set}: coded data needs {needed} bricks of its group with all their fragments, but {count} would remain",
+        map.name
+    );
+    (count < needed).then(|| StopReason {
+        volume: Some(map.name.clone()),
+        set: Some(set),
+        ..reason("fragments", &message)
+    })
 }

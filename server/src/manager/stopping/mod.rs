@@ -56,6 +56,7 @@ fn condition_of(status: &BrickStatus) -> Condition {
         is_damaged: !status.damage.is_empty()
             || status.faults.iter().any(|fault| !matches!(fault.cause, Cause::UnsafeFileSystem | Cause::FilesSetAside)),
         knows_differences: status.set_faults.iter().any(|fault| fault.cause == Cause::ReplicasDiffer),
+        lacks_fragments: status.coding.is_incomplete,
         is_recovering: status.is_mending,
         behind: status.left.iter().map(|(brick, _)| *brick).collect(),
         readiness: status.readiness,

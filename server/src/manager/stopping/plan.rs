@@ -22,6 +22,8 @@ pub struct Condition {
     pub is_damaged: bool,
     /// It has found that the set's replicas differ, so any of them may have the only good version.
     pub knows_differences: bool,
+    /// It has found that some of its fragments are missing or damaged.
+    pub lacks_fragments: bool,
     /// It is recovering from a power loss.
     pub is_recovering: bool,
     /// The replicas that this primary has not yet brought up to date.
@@ -127,6 +129,7 @@ mod tests {
             is_intact: true,
             is_damaged: false,
             knows_differences: false,
+            lacks_fragments: false,
             is_recovering: false,
             behind: Vec::new(),
             readiness: Some(readiness),

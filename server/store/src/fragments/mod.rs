@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!            write                     seal
-//!  absent ─────────▶ unsealed (NAME.new) ─────▶ sealed (NAME): verified, durable and immutable
+//!  absent ─────────▶ unsealed (NAME.new) ─────▶ sealed (NAME): verified and durable; only `repair` replaces it
 //!     ▲                     │                     │
 //!     └─────────────────────┴────── delete ───────┘
 //! ```
@@ -13,12 +13,14 @@
 
 mod listing;
 mod names;
+pub mod repair;
 #[cfg(test)]
 mod tests;
 
 use crate::checksums::DAMAGED;
 use crate::format::{self, DOT_DIR};
 use crate::fs::{self, File};
+use crate::images::btrfs;
 use crate::posix::errno;
 use brickfs_coding::FragmentKey;
 use brickfs_coding::codec::Cells;
@@ -31,6 +33,8 @@ use rustix::io::retry_on_intr;
 use std::ops::Range;
 use std::path::Path;
 
+/// Where a brick keeps its fragments, below its directory.
+pub const FRAGMENTS_DIR: &str = ".brickfs/fragments";
 /// The most cell data in the answer to one read.
 pub const READ_BYTES_MAX: usize = 4 << 20;
 /// A thread that loses the race for an unsealed file so many times gives up with EAGAIN.
@@ -45,10 +49,8 @@ pub fn write(brick: &Path, key: &FragmentKey, geometry: Geometry, first: usize, 
         return Err(Errno::EINVAL);
     }
     let dot = open_dot(brick)?;
-    if fs::fstatfs(&dot).map_err(errno)?.f_type == libc::EXT4_SUPER_MAGIC {
-        return Err(Errno::EOPNOTSUPP);
-    }
-    let bucket = make_bucket(dot, key)?;
+    check_file_system(&dot)?;
+    let bucket = make_bucket(brick, dot, key)?;
     let is_sealed = || Ok::<_, Errno>(inode_at(&bucket, &names::sealed(key))?.is_some());
     if is_sealed()? {
         return Ok(());
@@ -59,6 +61,11 @@ pub fn write(brick: &Path, key: &FragmentKey, geometry: Geometry, first: usize, 
         return unsealed.remove();
     }
     Ok(unsealed.file.write_all_at(cells, offset_of(geometry, first))?)
+}
+
+/// Fails with EOPNOTSUPP if a directory is on ext2, ext3 or ext4.
+pub fn check_file_system(dir: &File) -> Result<(), Errno> {
+    if fs::fstatfs(dir).map_err(errno)?.f_type == libc::EXT4_SUPER_MAGIC { Err(Errno::EOPNOTSUPP) } else { Ok(()) }
 }
 
 /// Verifies the written cells, and makes them a durable fragment with this header.
@@ -240,9 +247,13 @@ fn open_sealed(bucket: &File, key: &FragmentKey) -> Result<Option<File>, Errno> 
 }
 
 /// Opens a fragment's bucket, and creates the directories that are missing.
-fn make_bucket(dot: File, key: &FragmentKey) -> Result<File, Errno> {
+fn make_bucket(brick: &Path, dot: File, key: &FragmentKey) -> Result<File, Errno> {
     if let Some(bucket) = open_bucket(&dot, key)? {
         return Ok(bucket);
+    }
+    // A snapshot of the brick's subvolume leaves out the subvolumes in it. If this fails, each image has to delete its copies.
+    if open_dir(&dot, "fragments")?.is_none() && btrfs::is_subvolume(brick) {
+        btrfs::try_create(&brick.join(FRAGMENTS_DIR));
     }
     names::bucket(key.set, &key.gfid).split('/').try_fold(dot, |dir, name| match fs::mkdirat(&dir, name, Mode::RWXU) {
         Ok(()) | Err(rustix::io::Errno::EXIST) => open_dir(&dir, name)?.ok_or(Errno::ENOENT),

@@ -391,3 +391,26 @@ fn concurrent_calls_never_seal_or_change_the_wrong_cells() {
         }
     });
 }
+
+/// apache/hadoop 2585
+#[test]
+fn a_restored_fragment_is_verified_before_it_replaces_the_damaged_one() {
+    let ((_disks, brick), fragment) = (simulated(), Fragment::new(0));
+    let (header, key) = (&fragment.header, fragment.header.key);
+    fragment.store(&brick).unwrap();
+    assert_eq!(
+        [2, 1].map(|index| repair::verify(&brick, &key, header.geometry, index)),
+        [Ok(4 * CELL as u64), Err(DAMAGED)]
+    );
+    assert_eq!(repair::verify(&brick, &key, Geometry::new(4, 2).unwrap(), 1), Err(repair::OTHER_CODE));
+    assert_eq!(repair::restore(&brick, header, &fragment.cells), Ok(false));
+    fragment.open(&brick).write_all_at(b"rot", offset_of(header.geometry, 3)).unwrap();
+    assert_eq!(repair::verify(&brick, &key, header.geometry, 2), Err(DAMAGED));
+
+    let mut wrong = fragment.cells.to_vec();
+    wrong[5] ^= 1;
+    assert_eq!(repair::restore(&brick, header, &wrong), Err(DAMAGED));
+    assert_eq!(read(&brick, &key, 1..4).unwrap().data, fragment.cells[..3 * CELL]);
+    assert_eq!(repair::restore(&brick, header, &fragment.cells), Ok(true));
+    assert_eq!(fragment.is_intact(&brick), Ok(true));
+}

@@ -8,6 +8,7 @@
 
 use super::numbered;
 use crate::format::{self, BrickIdentity, DOT_DIR, read_identity};
+use crate::fragments::FRAGMENTS_DIR;
 use crate::fs::{self, File};
 use brickfs_common::attr::Timestamp;
 use brickfs_common::name::RESTORE_PREFIX;
@@ -166,8 +167,12 @@ fn remove_entries(dir: PathBuf, is_unwanted: impl Fn(&Path) -> bool) -> io::Resu
     Ok(())
 }
 
-fn set_aside(brick: &Path, staging: &Path) -> io::Result<()> {
-    for kept in [IMAGES_DIR, PREVIOUS_DIR] {
+fn set_aside(brick: &Path, staging: &Path) -> anyhow::Result<()> {
+    if fs::exists(brick.join(FRAGMENTS_DIR))? {
+        format::note_fragments(staging)?;
+    }
+    // The images share the fragments, and so do the files of the other sets in the brick's group.
+    for kept in [IMAGES_DIR, PREVIOUS_DIR, FRAGMENTS_DIR] {
         if fs::exists(brick.join(kept))? {
             fs::rename(brick.join(kept), staging.join(kept))?;
         }
@@ -176,7 +181,7 @@ fn set_aside(brick: &Path, staging: &Path) -> io::Result<()> {
     let previous = staging.join(PREVIOUS_DIR).join(number.to_string());
     fs::create_dir_all(&previous)?;
     flush(brick)?;
-    move_entries(brick, &previous, staging)
+    Ok(move_entries(brick, &previous, staging)?)
 }
 
 /// `.brickfs` goes last, and only once the other renames are durable.

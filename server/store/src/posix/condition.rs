@@ -23,6 +23,10 @@ impl BrickCondition for PosixStore {
         self.limits
     }
 
+    fn has_coded(&self) -> bool {
+        self.has_coded
+    }
+
     fn damage(&self) -> &[String] {
         &self.damage
     }

@@ -133,6 +133,7 @@ pub struct PosixStore {
     btrfs: Option<Arc<btrfs_space::BtrfsSpace>>,
     /// The brick's format allows the compact form of object metadata.
     has_compact_meta: bool,
+    has_coded: bool,
     upgrade: upgrade::Upgrade,
     upgrade_8: upgrade::Upgrade,
     upgrade_9: upgrade::Upgrade,
@@ -264,6 +265,7 @@ impl PosixStore {
             aside: Aside::open(dot.clone()),
             btrfs,
             has_compact_meta: features.has_compact_meta,
+            has_coded: features.has_fragments,
             upgrade: upgrade::Upgrade::new(features.has_cluster_7),
             upgrade_8: upgrade::Upgrade::new(features.has_cluster_8),
             upgrade_9: upgrade::Upgrade::new(features.has_cluster_9),

@@ -51,6 +51,10 @@ pub enum Mistake {
     CodingChangesTimes,
     /// Nobody looks for the fragments that a former primary has left.
     SkipsSweep,
+    /// A brick ends its rebuild without making sure that the primaries know it.
+    RebuildsWithoutFence,
+    /// Fragments are deleted although an image refers to them.
+    CollectorIgnoresImages,
 }
 
 thread_local! {

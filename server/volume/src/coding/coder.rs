@@ -1,7 +1,7 @@
 //! Codes one segment: it stores the fragments on all bricks of the group, maps the rows, syncs the map, and only then punches
 //! the rows out of the file. A crash between any two steps leaves nothing worse than surplus data.
 
-use super::calls::{Ask, Basis, Batch, DIGEST_BYTES_MAX, Holder, Reply};
+use super::calls::{self, Ask, Basis, Batch, DIGEST_BYTES_MAX, Holder, Reply};
 use super::reading;
 use super::term::{Edit, Term, entry};
 use brickfs_coding::codec::encode;
@@ -11,7 +11,7 @@ use brickfs_coding::{FragmentId, FragmentKey, RowSet};
 use brickfs_common::coding::Geometry;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
-use brickfs_set::coding::SegmentRef;
+use brickfs_set::coding::{CODED_BYTES_MIN, SegmentRef};
 use brickfs_set::replication::capacity::has_room_for_map;
 use brickfs_set::replication::repair::make_readable;
 use brickfs_set::replication::shard::Shard as _;
@@ -24,8 +24,6 @@ use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use std::ops::Range;
 
-/// Less data than this stays replicated, because each fragment costs an inode and a header.
-pub const CODED_BYTES_MIN: Limit<u64> = Limit { real: 1 << 20, small: 1 };
 /// A segment is coded again if at least one in so many of its rows is plain.
 const RECODE_SHARE: usize = 8;
 /// The file data that is read, encoded or punched in one step.
@@ -75,6 +73,11 @@ impl Survey {
         })
     }
 
+    /// The data that new fragments would add.
+    pub fn plain_bytes(&self, geometry: Geometry) -> u64 {
+        self.plain.len() as u64 * geometry.row_bytes()
+    }
+
     /// Whether new fragments are worth their cost.
     pub fn need(&self, geometry: Geometry) -> Need {
         let (plain, all) = (self.plain.len(), self.plain.union(self.coded).len());
@@ -89,11 +92,6 @@ impl Survey {
 
 /// Stores new fragments for a segment, and maps its rows to them. `punch` has to follow.
 pub async fn code(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -> Result<(), Stop> {
-    let group = term.group(geometry)?;
-    // All bricks have to store their fragments, so that a brick never lacks any when it returns.
-    if !group.iter().all(|holder| holder.is_in_sync) {
-        return Err(Stop::UNAVAILABLE);
-    }
     let rows = term.with(|engine| {
         let survey = Survey::of(engine, geometry, (gfid, number))?;
         // Void rows have to be unmapped by a thaw, which syncs the truncation first.
@@ -103,6 +101,12 @@ pub async fn code(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -
         engine.watch_for_coder(gfid, whole(geometry, number));
         Some(survey.plain.union(survey.coded)).filter(|rows| !rows.is_empty()).ok_or(Stop::UNAVAILABLE)
     })?;
+    // The group is read after the watch has begun, so that `Ask::Fence` ends an attempt which lacks a new brick.
+    let group = calls::group_with_incoming(&term.volume.lock(), geometry, term.set)?;
+    // All bricks have to store their fragments, so that a brick never lacks any when it returns.
+    if !group.iter().take(geometry.width().into()).all(|holder| holder.is_in_sync) {
+        return Err(Stop::UNAVAILABLE);
+    }
     let key = FragmentKey { set: term.set, gfid, segment: number, id: FragmentId(term.volume.world().random_id()) };
     let attempt = Attempt { term, geometry, group, key };
     let result = attempt.run(rows).await;
@@ -154,7 +158,7 @@ impl Attempt<'_> {
 
     /// Coding discards all copies but this replica's, which may have rotted before it got its checksums.
     async fn replicas_agree(&self, range: Range<u64>, basis: Basis) -> Result<bool, Stop> {
-        let replicas = self.group.iter().filter(|holder| holder.set == self.term.set);
+        let replicas = self.group.iter().filter(|holder| holder.set == self.term.set && holder.is_in_sync);
         let ask = |holder: &Holder| holder.ask(&self.term.volume, Ask::Digest(self.key.gfid, range.clone(), basis));
         let answers = try_join_all(Vec::from_iter(replicas.map(ask))).await?;
         let digests =
@@ -188,8 +192,8 @@ impl Attempt<'_> {
 
     /// Waits for all answers also after an error, so that the collector finds whatever has been stored.
     async fn order_all(&self, order: impl Fn(u8) -> Ask) -> Result<(), Stop> {
-        let holder = |index| self.group[self.key.id.position_of(self.geometry, index)];
-        let orders = (0..self.geometry.width()).map(|index| holder(index).order(&self.term.volume, order(index)));
+        let order = |holder: &Holder| order(self.key.id.index_at(self.geometry, holder.position));
+        let orders = Vec::from_iter(self.group.iter().map(|holder| holder.order(&self.term.volume, order(holder))));
         let results = join_all(orders).await;
         if results.iter().any(|result| result.is_err_and(|stop| stop.is_retry())) {
             // A brick that has not answered may still carry out its order.

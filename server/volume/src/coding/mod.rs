@@ -14,13 +14,19 @@
 //! | `gather`, `reading` | restore coded rows from fragments, and merge them with the plain ones |
 //! | `coder`, `thaw` | the two directions above |
 //! | `collector` | deletes the fragments that nothing refers to |
+//! | `keepers` | finds the images and other trees that still refer to fragments |
+//! | `frozen` | lets a mounted snapshot read the live volume's fragments |
+//! | `rebuild` | the task of each brick that verifies its own fragments, and restores them |
 //! | `worker` | the background task that decides what comes next |
 
 mod calls;
 mod coder;
 mod collector;
+mod frozen;
 mod gather;
+mod keepers;
 mod reading;
+mod rebuild;
 mod term;
 mod thaw;
 mod worker;
@@ -29,6 +35,7 @@ pub(crate) use calls::serve;
 pub use calls::{Ask, Call, Reply};
 pub(crate) use gather::UNRESTORABLE;
 pub(crate) use reading::read;
+pub use rebuild::{keep_fragments, scrub};
 pub(crate) use thaw::start_thaws;
 
 use crate::Volume;
@@ -44,8 +51,10 @@ pub fn tick(volume: &Volume) {
     }
 }
 
-/// Whether the sets that are led here have nothing to code, thaw or collect.
+/// Whether the sets that are led here have nothing to code, thaw or collect, and the bricks nothing to restore.
 pub fn is_idle(volume: &Volume) -> bool {
     let Some(settings) = volume.world().volume_state().and_then(|it| it.coding) else { return true };
-    volume.lock().open_sets().all(|engine| engine.coding().settings() == Some(settings) && engine.coding().is_idle())
+    let state = &mut *volume.lock();
+    state.bricks().all(|engine| engine.coding().holdings().with(|holdings| holdings.is_idle()))
+        && state.open_sets().all(|engine| engine.coding().settings() == Some(settings) && engine.coding().is_idle())
 }

@@ -1,5 +1,6 @@
 //! Reads a range of a file that may have coded rows.
 
+use super::frozen;
 use super::gather::{UNRESTORABLE, gather};
 use crate::Volume;
 use brickfs_coding::FragmentKey;
@@ -9,7 +10,7 @@ use brickfs_common::fop::ObjectRef;
 use brickfs_set::Stop;
 use brickfs_set::replication::repair::read_or_mark;
 use brickfs_set::replication::shard::Shard as _;
-use brickfs_store::checksums::Checksums;
+use brickfs_store::checksums::{Checksums, DAMAGED};
 use brickfs_store::coded::{CODED, PlainGuard};
 use brickfs_store::files::OpenFile;
 use bytes::Bytes;
@@ -53,15 +54,13 @@ struct View {
     checksums: Checksums,
     guard: PlainGuard,
     parts: Vec<Part>,
+    is_snapshot: bool,
 }
 
 impl View {
     fn take(volume: &Volume, object: ObjectRef, range: &Range<u64>) -> Result<View, Stop> {
         let state = &mut *volume.lock();
-        // An image has no fragments. Only the restore of an old configuration can have allowed its snapshot.
-        if state.options.is_snapshot {
-            return Err(UNRESTORABLE.into());
-        }
+        let is_snapshot = state.options.is_snapshot;
         let store = state.set(object.home)?.store();
         let (file, map) = (store.open_file(&object.gfid)?, store.row_map(&object.gfid)?);
         let parts = parts_of(map.as_deref(), object, range.start..range.end.min(file.size()?));
@@ -71,6 +70,7 @@ impl View {
             checksums: store.checksums().clone(),
             guard: store.guard_plain(&object.gfid, 0..0)?,
             parts,
+            is_snapshot,
         })
     }
 
@@ -80,9 +80,14 @@ impl View {
             Part::Plain(range) => range,
         };
         let (file, checksums, gfid) = (self.file.clone(), self.checksums.clone(), self.object.gfid);
-        let length = (range.end - range.start) as usize;
-        let read = volume.blocking(move || read_or_mark(&checksums, &*file, gfid, (range.start, length)));
-        let data = read.await.map_err(|_| Stop::UNAVAILABLE)??;
+        let (offset, length) = (range.start, (range.end - range.start) as usize);
+        let read = volume.blocking(move || read_or_mark(&checksums, &*file, gfid, (offset, length)));
+        let data = match read.await.map_err(|_| Stop::UNAVAILABLE)? {
+            Err(error) if self.is_snapshot && (error == DAMAGED || error.is_of_disk()) => {
+                frozen::read_elsewhere(volume, self.object, range).await?
+            }
+            data => data?,
+        };
         self.guard.check()?;
         // A truncation has overtaken the read, so the parts no longer fit together.
         if data.len() == length { Ok(data) } else { Err(CODED.into()) }

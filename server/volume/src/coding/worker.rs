@@ -4,9 +4,11 @@
 //! former primary has left, or what did not fit on the agenda. Both run when the term begins, and then once a day.
 
 use super::calls::KEYS_MAX;
-use super::coder::{self, CODED_BYTES_MIN, Need, Survey};
+use super::coder::{self, Need, Survey};
 use super::collector::{self, Sweep};
-use super::term::Term;
+use super::gather::UNRESTORABLE;
+use super::keepers::Kept;
+use super::term::{Term, entry};
 use super::thaw::thaw_all;
 use crate::{State, Volume};
 use brickfs_coding::map::{SEGMENTS_MAX, bytes_of};
@@ -14,17 +16,22 @@ use brickfs_common::attr::Kind;
 use brickfs_common::coding::{Coding, Geometry};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
-use brickfs_set::coding::{Agenda, OwnAgenda, SegmentRef};
+use brickfs_jobs::{Job, JobKind};
+use brickfs_set::coding::{Agenda, CODED_BYTES_MIN, OwnAgenda, SegmentRef, is_pressed};
 use brickfs_set::replication::shard::Shard as _;
 use brickfs_set::{SetEngine, Stop};
+use brickfs_store::checksums::DAMAGED;
 use brickfs_store::limit::Limit;
 use brickfs_store::walker::{Area, Found, Walker};
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The pause when there is nothing to do, or a step has failed.
 const REST: Limit<Duration> = Limit { real: Duration::from_secs(1), small: Duration::from_millis(200) };
+/// The pause while writers may be waiting for the coder.
+const REST_UNDER_PRESSURE: Duration = Duration::from_millis(50);
 /// The time between two walks or sweeps, and after one that has missed something.
 const PERIOD: Duration = Duration::from_hours(24);
 const SOON: Limit<Duration> = Limit { real: Duration::from_mins(10), small: Duration::from_secs(2) };
@@ -54,6 +61,10 @@ pub fn start(volume: &Volume, state: &mut State, set: SetId) {
         late_sweep_at: None,
         group_epochs: 0,
         collect_at: now,
+        kept: Kept::default(),
+        job: None,
+        code_at: now,
+        is_awaited: false,
         last_error: None,
     };
     volume.world().spawn(Box::pin(worker.run()));
@@ -111,6 +122,12 @@ struct Worker {
     /// A sum of the epochs of the group's sets, which grows with each of them.
     group_epochs: u64,
     collect_at: Instant,
+    kept: Kept,
+    /// It exists while segments are being coded or thawed, or the last one has failed.
+    job: Option<Job>,
+    /// The end of the rest that the job's budget demands.
+    code_at: Instant,
+    is_awaited: bool,
     /// A repeated error is logged once.
     last_error: Option<Errno>,
 }
@@ -125,7 +142,9 @@ impl Worker {
             };
             let is_resting = !has_more && self.walk.is_done() && self.sweep.is_done();
             self.agenda.with(|agenda| agenda.set_resting(is_resting));
-            if has_more { tokio::task::yield_now().await } else { sleep(REST.get()).await }
+            let rest = if self.is_awaited { REST_UNDER_PRESSURE } else { REST.get() };
+            let rest = if self.code_at > Instant::now() { rest.min(self.code_at - Instant::now()) } else { rest };
+            if has_more { tokio::task::yield_now().await } else { sleep(rest).await }
         }
     }
 
@@ -179,14 +198,14 @@ impl Worker {
         let is_due = self.collect_at <= Instant::now();
         let files = self.agenda.with(|agenda| agenda.take_garbage(if is_due { KEYS_MAX } else { 0 }));
         if files.is_empty() {
-            return Ok(false);
+            return self.collect_released(term).await;
         }
         for gfid in &files {
             if unmap_void_rows(term, *gfid).await.is_err() {
                 self.walk.repeat_soon();
             }
         }
-        let collected = collector::collect_files(term, self.settings.geometry, &files).await;
+        let collected = collector::collect_files(term, self.settings.geometry, &files, &mut self.kept).await;
         self.collect_at = Instant::now() + if files.len() < KEYS_MAX { COLLECT_EVERY.get() } else { Duration::ZERO };
         match collected {
             Ok(true) => {}
@@ -196,22 +215,71 @@ impl Worker {
         collected.map(|_| true)
     }
 
+    /// Returns the space of deleted snapshots.
+    async fn collect_released(&mut self, term: &Term) -> Result<bool, Stop> {
+        let collected = collector::collect_released(term, self.settings.geometry, &mut self.kept).await?;
+        if collected == Some(false) {
+            self.sweep.repeat_soon();
+        }
+        Ok(collected.is_some())
+    }
+
+    /// Takes the next segment, and says whether that is early because the set's disks are nearly full.
+    fn take_segment(&mut self, is_pressed: bool) -> Option<(SegmentRef, Instant, bool)> {
+        let (now, idle) = (Instant::now(), Duration::from_millis(self.settings.idle_ms));
+        self.agenda.with(|agenda| {
+            if !is_pressed {
+                agenda.note_stall(false, now);
+            }
+            self.is_awaited = is_pressed && agenda.can_free(0, now);
+            let urgent = is_pressed.then(|| agenda.take_urgent(now)).flatten();
+            let taken = urgent.or_else(|| (self.code_at <= now).then(|| agenda.take_idle(now, idle))?);
+            taken.map(|(segment, changed)| (segment, changed, urgent.is_some()))
+        })
+    }
+
     async fn next_segment(&mut self, term: &Term) -> Result<bool, Stop> {
-        let idle = Duration::from_millis(self.settings.idle_ms);
-        let Some((segment, changed)) = self.agenda.with(|agenda| agenda.take_idle(Instant::now(), idle)) else {
+        let (is_pressed, jobs) = term.with(|engine| Ok((is_pressed(engine), engine.jobs().clone())))?;
+        let Some((segment, changed, is_urgent)) = self.take_segment(is_pressed) else {
+            self.job.take_if(|_| !self.agenda.with(|agenda| agenda.has_segments())).inspect(Job::finish);
             return Ok(false);
         };
-        let recode_at = changed + idle * RECODE_IDLE_TIMES.get();
-        let result = match self.settings.is_on {
-            true => code_segment(term, self.settings.geometry, segment, recode_at).await,
-            false => thaw_segment(term, self.settings.geometry, segment).await.map(|()| true),
+        let (Coding { geometry, is_on, idle_ms }, began) = (self.settings, Instant::now());
+        let idle = Duration::from_millis(idle_ms);
+        let recode_at = if is_urgent { began } else { changed + idle * RECODE_IDLE_TIMES.get() };
+        let result = match is_on {
+            true => code_segment(term, geometry, segment, recode_at).await,
+            false => thaw_segment(term, geometry, segment).await,
         };
-        let result = result.or_else(|stop| if stop == Errno::ESTALE { Ok(true) } else { Err(stop) });
-        self.agenda.with(|agenda| match result {
-            Ok(true) => agenda.finish(segment, changed),
-            Ok(false) => agenda.postpone(segment, recode_at - idle),
-            Err(_) => agenda.postpone(segment, Instant::now()),
+        let result = result.or_else(|stop| if stop == Errno::ESTALE { Ok(Outcome::Done(0)) } else { Err(stop) });
+        self.agenda.with(|agenda| {
+            match result {
+                Ok(Outcome::Done(_)) => agenda.finish(segment, changed),
+                Ok(Outcome::Waits) => agenda.postpone(segment, recode_at - idle),
+                Ok(Outcome::IsMoving) | Err(_) => agenda.postpone(segment, Instant::now()),
+            }
+            // Another set of the group may free the space, and an absent brick may return.
+            let may_pass = result.is_err_and(|stop| stop.is_retry() || stop == Errno::ENOSPC);
+            if !may_pass {
+                agenda.give_up_hurry(segment);
+            }
+            if is_urgent {
+                agenda.note_stall(may_pass, Instant::now());
+            }
         });
+        match result {
+            Ok(Outcome::Done(bytes @ 1..)) => {
+                let job = self.job.get_or_insert_with(|| jobs.start(JobKind::Coding));
+                job.succeeded();
+                job.count(0, bytes);
+                self.code_at = Instant::now() + job.charge(began.elapsed());
+                self.volume.lock().brick(self.set).into_iter().for_each(SetEngine::wake_parked);
+            }
+            Err(Stop::Failed(error)) => {
+                self.job.get_or_insert_with(|| jobs.start(JobKind::Coding)).failed(&explain(segment.0, error));
+            }
+            Ok(_) | Err(_) => {}
+        }
         result.map(|_| true)
     }
 
@@ -246,7 +314,7 @@ impl Worker {
 
     async fn sweep(&mut self, term: &Term) -> Result<bool, Stop> {
         let Some(mut sweep) = self.sweep.take(|| Sweep::START) else { return Ok(false) };
-        let stepped = sweep.step(term, self.settings.geometry).await;
+        let stepped = sweep.step(term, self.settings.geometry, &mut self.kept).await;
         match stepped {
             Ok(false) if sweep.is_incomplete => self.sweep.repeat_soon(),
             Ok(false) => {}
@@ -264,10 +332,18 @@ fn add_file(engine: &mut SetEngine, agenda: &mut Agenda, settings: Coding, gfid:
         agenda.note_garbage(gfid);
     }
     if !settings.is_on {
-        map.iter().flat_map(|map| map.within(0..attr.size)).for_each(|(number, _)| agenda.add((gfid, number), now));
+        map.iter().flat_map(|map| map.within(0..attr.size)).for_each(|(number, _)| agenda.add((gfid, number), 0, now));
     } else if attr.kind == Kind::File && (map.is_some() || attr.size >= CODED_BYTES_MIN.get()) {
         let count = attr.size.div_ceil(settings.geometry.segment_bytes()).min(SEGMENTS_MAX.into()) as u32;
-        (0..count).for_each(|number| agenda.add((gfid, number), now));
+        // Holes are not known here, so the file's blocks go to its first segments.
+        let mut plain = (attr.blocks * 512).saturating_sub(map.as_ref().map_or(0, |map| map.coded_bytes()));
+        for number in 0..count {
+            let Range { start, end } = bytes_of(settings.geometry, number, 0..settings.geometry.segment_rows());
+            let rows = map.as_ref().and_then(|map| map.segment(number)).map_or(0, |segment| segment.rows.len() as u64);
+            let bytes = (end.min(attr.size) - start).saturating_sub(rows * settings.geometry.row_bytes()).min(plain);
+            agenda.add((gfid, number), bytes, now);
+            plain -= bytes;
+        }
     }
     Ok(())
 }
@@ -280,16 +356,57 @@ async fn unmap_void_rows(term: &Term, gfid: Gfid) -> Result<(), Stop> {
     }
 }
 
-/// Returns false if the segment has to wait until `recode_at`.
-async fn code_segment(term: &Term, geometry: Geometry, segment: SegmentRef, recode_at: Instant) -> Result<bool, Stop> {
-    let need = term.with(|engine| Ok(Survey::of(engine, geometry, segment)?.need(geometry)))?;
-    let waits = need == Need::Recoding && Instant::now() < recode_at;
-    if need != Need::Nothing && !waits {
-        coder::code(term, geometry, segment).await?;
-    }
-    coder::punch(term, geometry, segment).await.map(|()| !waits)
+/// What has become of a segment.
+#[derive(Clone, Copy)]
+enum Outcome {
+    /// It needs no more work. So many bytes have been coded or thawed.
+    Done(u64),
+    /// It has not been idle for long enough to be coded again.
+    Waits,
+    /// A rebalance is moving its file.
+    IsMoving,
 }
 
-async fn thaw_segment(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -> Result<(), Stop> {
-    thaw_all(term, gfid, bytes_of(geometry, number, 0..geometry.segment_rows())).await
+async fn code_segment(
+    term: &Term,
+    geometry: Geometry,
+    segment: SegmentRef,
+    recode_at: Instant,
+) -> Result<Outcome, Stop> {
+    // The end of a move replaces the record of the arriving file, which says whether it has a map.
+    let is_moving = |engine: &mut SetEngine| {
+        Ok(engine.store().meta(&segment.0)?.home != term.set || engine.transit().leaving.contains_key(&segment.0))
+    };
+    if term.with(is_moving)? {
+        return Ok(Outcome::IsMoving);
+    }
+    let survey = term.with(|engine| Ok(Survey::of(engine, geometry, segment)?))?;
+    let need = survey.need(geometry);
+    let outcome = match need {
+        Need::Nothing => Outcome::Done(0),
+        Need::Recoding if Instant::now() < recode_at => Outcome::Waits,
+        Need::Coding | Need::Recoding => {
+            coder::code(term, geometry, segment).await?;
+            Outcome::Done(survey.plain_bytes(geometry))
+        }
+    };
+    coder::punch(term, geometry, segment).await.map(|()| outcome)
+}
+
+async fn thaw_segment(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -> Result<Outcome, Stop> {
+    let rows = term.with(|engine| Ok(entry(engine, gfid, number)?.map_or(0, |segment| segment.rows.len() as u64)))?;
+    thaw_all(term, gfid, bytes_of(geometry, number, 0..geometry.segment_rows())).await?;
+    Ok(Outcome::Done(rows * geometry.row_bytes()))
+}
+
+/// Why a segment has failed, for the status.
+fn explain(gfid: Gfid, error: Errno) -> String {
+    match error {
+        Errno::ENOSPC => "a brick of its group is full".to_owned(),
+        Errno::EOPNOTSUPP => "a brick of its group is on ext4, which cannot store fragments".to_owned(),
+        Errno::E2BIG => format!("<gfid:{gfid}> has too many extended attributes"),
+        DAMAGED => format!("<gfid:{gfid}> is damaged, or its replicas differ"),
+        UNRESTORABLE => format!("<gfid:{gfid}> has too few good fragments"),
+        error => format!("<gfid:{gfid}>: {error}"),
+    }
 }

@@ -13,7 +13,14 @@ use std::collections::HashMap;
 /// file system once (PROTOCOL 40).
 pub fn stat_fs(state: &mut State, request: u64) -> Result<FopReply, Stop> {
     let sets = state.open_sets().map(|engine| disks_of(engine, None)).collect::<Result<Vec<_>, _>>()?;
-    Ok(FopReply { result: Ok(Answer::Space(sum_space(&sets))), ..done(request) })
+    let mut space = sum_space(&sets);
+    // Erasure-coded data takes less space than its replicas.
+    if let Some(coding) = state.world.volume_state().and_then(|it| it.coding).filter(|coding| coding.is_on) {
+        for bytes in [&mut space.total_bytes, &mut space.free_bytes, &mut space.available_bytes] {
+            *bytes = coding.geometry.capacity(*bytes);
+        }
+    }
+    Ok(FopReply { result: Ok(Answer::Space(space)), ..done(request) })
 }
 
 /// The free bytes of a disk plus `more`, without its reserve.

@@ -1,9 +1,10 @@
 //! Copies the data of a file to its staged copy while the file stays in use. The first round copies everything, and each
 //! later round what was changed during the one before. Space that fallocate(2) has reserved is reserved again.
 
-use super::agreement::{DataCheck, repair_unreadable};
+use super::agreement::DataCheck;
 use super::calls::{Call, Edit};
 use super::mover::{Pace, Refused};
+use super::source::Source;
 use super::{Site, ask, deliver, is_upgraded};
 use brickfs_common::cluster::elastic::RunState;
 use brickfs_common::fop::PIECE_BYTES;
@@ -193,15 +194,12 @@ impl DataCopy {
         let (this, mut unflushed) = (&*self, self.unflushed);
         let pieces = std::iter::from_fn(move || {
             let (start, end) = ranges.pop()?;
-            let piece = (this.reader)(start, end);
-            ranges.extend(piece.as_ref().ok().filter(|piece| piece.end < end).map(|piece| (piece.end, end)));
-            Some(piece)
+            let source = Source::first(site, this.gfid, &this.reader, start..end);
+            ranges.extend(source.end().filter(|next| *next < end).map(|next| (next, end)));
+            Some(source)
         });
-        let mut sends = pieces.map(move |piece| async move {
-            let piece = match piece {
-                Ok(piece) => piece,
-                Err(error) => return Err(repair_unreadable(site, this.gfid, error).await),
-            };
+        let mut sends = pieces.map(move |source| async move {
+            let piece = source.load(site, this.gfid).await?;
             this.check.compare(site, this.gfid, (piece.start, piece.end)).await?;
             let sent = now(site)?;
             let bytes = piece.data_bytes();

@@ -6,7 +6,7 @@ pub mod part_permits;
 mod space;
 pub mod stripes;
 
-use crate::coding::CodedRows;
+use crate::coding::{AwaitsCoder, CodedRows};
 use crate::commit::Change;
 use crate::directories::subdir_count::WatchSubdirs;
 use crate::leases::recalls::RecallLeases;
@@ -32,6 +32,7 @@ pub(super) fn all() -> Vec<Arc<dyn Rule>> {
         Arc::new(part_permits::PartPermits),
         Arc::new(SnapshotCut),
         Arc::new(QuotaBoundaries),
+        Arc::new(AwaitsCoder),
         Arc::new(space::FreeSpace),
         Arc::new(QuotaLimits),
         Arc::new(CodedRows),

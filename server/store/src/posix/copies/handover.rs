@@ -186,8 +186,12 @@ pub(in crate::posix) fn read_image(store: &mut PosixStore, gfid: &Gfid) -> Resul
 pub(in crate::posix) fn piece_reader(store: &mut PosixStore, gfid: &Gfid) -> Result<PieceReader, Errno> {
     let (file, disk, checksums, gfid) = (store.file(gfid)?, store.disk, store.checksums.clone(), *gfid);
     // A move must not take coded rows for holes.
-    let guard = store.guard_plain(&gfid, 0..u64::MAX)?;
+    let (map, guard) = (store.row_map(&gfid)?, store.guard_plain(&gfid, 0..0)?);
     Ok(Box::new(move |start, end| {
+        if map.as_ref().is_some_and(|map| map.overlaps(start..end)) {
+            return Err(crate::coded::CODED);
+        }
+        guard.check()?;
         let (end, extents) = loop {
             let repairs = checksums.repaired_pieces();
             let (end, extents) = read_extents(disk, &file, (start, end), PIECE_BYTES)?;
