@@ -71,6 +71,10 @@ pub enum Event {
     FragmentDestroyed,
     /// A node has died for good.
     NodeLost,
+    /// A brick's disk has died for good.
+    DiskLost,
+    /// A new or reset brick has got all its fragments.
+    Rebuild,
     CodingOff,
 }
 

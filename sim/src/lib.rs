@@ -122,6 +122,7 @@ async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<Vec<
         oracle::snapshots::check_images(cluster, &snapshot);
         oracle::snapshots::restore(cluster, &snapshot.name);
         come_to_rest(cluster).await;
+        oracle::coding::note_swapping(cluster, false);
         workload.check_restored().await;
         check_bricks(cluster, oracle::tree::walk(cluster, &clients[0]).await).await;
     }

@@ -102,9 +102,7 @@ impl Manager {
             cluster = apply(&cluster, &checksums("off")).unwrap();
         }
         if let Some(CodingPlan { geometry, .. }) = scenario.coding {
-            let min_in_sync = option("min-in-sync", &(geometry.replicas() - u16::from(geometry.parity())).to_string());
-            for command in [min_in_sync, coding(Some(geometry)), option("coding-idle", &format!("{CODING_IDLE_MS}ms"))]
-            {
+            for command in [coding(Some(geometry)), option("coding-idle", &format!("{CODING_IDLE_MS}ms"))] {
                 cluster = apply(&cluster, &command).unwrap();
             }
         }
@@ -131,6 +129,11 @@ impl Manager {
     /// Its state when the map had this version.
     pub fn volume_at(&self, version: u64) -> Arc<VolumeState> {
         lock(&self.0).volumes[version as usize - 1].clone()
+    }
+
+    /// Does to the erasure code what the restore of an old configuration does. The next command tells the nodes.
+    pub fn forget_coding(&self) {
+        lock(&self.0).cluster.volumes.values_mut().for_each(|volume| Arc::make_mut(volume).coding = None);
     }
 
     /// Whether a command would be applied now.
@@ -185,6 +188,7 @@ pub fn commit_now(cluster: &Cluster, command: Command) -> bool {
     let map = Arc::new(volume.map.clone());
     state.volumes.push(volume);
     tracing::info!("committed: {command:?}");
+    cluster.count(Event::Rebuild, matches!(command, Command::Rebuilt { .. }).into());
     for (old, new) in state.map.1.sets.iter().zip(&map.sets).filter(|(_, new)| !new.is_retired()) {
         cluster.count(Event::Failover, u64::from(old.primary != new.primary));
         cluster.count(Event::Heal, new.in_sync.iter().filter(|brick| !old.in_sync.contains(brick)).count() as u64);
@@ -319,7 +323,7 @@ pub async fn watch_nodes(cluster: Arc<Cluster>) {
 /// Formats the bricks of another set or stripe group, and returns the action that adds them.
 pub fn new_sets(cluster: &Cluster) -> ResizeAction {
     let sets = cluster.manager.map().1.sets.len();
-    let added = sets..sets + cluster.scenario.stripe;
+    let added = sets..sets + cluster.scenario.group_sets();
     cluster.format_bricks(added.clone());
     ResizeAction::AddSets { bricks: bricks(&cluster.scenario, added), weights: vec![1; sets] }
 }
@@ -334,7 +338,7 @@ pub async fn resize(cluster: &Cluster) {
 
 /// Gives the commands of a resizing, and waits for its end.
 pub async fn carry_out(cluster: &Cluster, how: Resizing) {
-    let Scenario { sets, stripe, .. } = cluster.scenario;
+    let (sets, stripe) = (cluster.scenario.sets, cluster.scenario.group_sets());
     let order = async |action: ResizeAction| {
         while !commit(cluster, resizing(action.clone())).await {
             sleep(Duration::from_millis(200)).await;

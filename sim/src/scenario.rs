@@ -43,6 +43,8 @@ pub enum Loss {
     Nothing,
     /// As many bricks of each group as the code has parity lose fragments, while the other faults happen.
     Fragments,
+    /// Disks die and are replaced while the other faults happen. A group never has more incomplete bricks than parity.
+    Disks,
     /// The nodes of as many bricks die, after the volume has recovered from the other faults.
     Nodes,
 }
@@ -166,29 +168,35 @@ impl Scenario {
         }
     }
 
-    /// The history of a seed on an erasure-coded volume, without the commands that such a volume refuses.
+    /// The history of a seed on an erasure-coded volume.
     pub fn coded(seed: u64) -> Scenario {
         let (mut rng, full) = (Rng::new(seed.rotate_left(32) ^ 2), Scenario::of(seed));
         let (code, nodes, sets) =
             rng.pick(&[("2+1", 3, 1), ("2+1", 3, 1), ("2+1", 4, 2), ("4+2", 3, 2), ("4+2", 6, 2), ("4+2", 6, 2)]);
-        let (code, has_usual_programs) = (Geometry::parse(code).unwrap(), rng.is_one_in(10));
+        let (code, has_usual_programs) = (Geometry::parse(code).unwrap(), rng.is_one_in(4));
         // The usual programs write single pages.
         let row_bytes = PAGE_BYTES as u32 * if has_usual_programs { 1 } else { rng.pick(&[1, 2]) };
         let geometry = code.with_sizes(row_bytes / u32::from(code.data()), rng.pick(&[2, 4, 4, 8])).unwrap();
-        let loss = rng.pick(&[Loss::Nothing, Loss::Fragments, Loss::Nodes][..if has_usual_programs { 2 } else { 3 }]);
+        let losses = [Loss::Nothing, Loss::Nothing, Loss::Fragments, Loss::Disks, Loss::Disks, Loss::Nodes];
+        let loss = rng.pick(&losses[..if has_usual_programs { 5 } else { 6 }]);
         Scenario {
             nodes,
             replicas: geometry.replicas().into(),
             sets,
             stripe: 1,
-            resizing: Resizing::None,
+            resizing: if has_usual_programs && loss == Loss::Nothing { full.resizing } else { Resizing::None },
             checkpoint_ticks: full.checkpoint_ticks.or(Some(2)),
-            has_quotas: false,
-            has_snapshots: false,
-            replacements: 0,
+            has_quotas: full.has_quotas && has_usual_programs,
+            has_snapshots: full.has_snapshots && has_usual_programs,
+            replacements: if loss == Loss::Nothing && !has_usual_programs { rng.pick(&[0, 1, 2]) } else { 0 },
             coding: Some(CodingPlan { geometry, loss, has_usual_programs }),
             ..full
         }
+    }
+
+    /// The number of sets that are added or removed together.
+    pub fn group_sets(&self) -> usize {
+        self.coding.map_or(self.stripe, |plan| plan.geometry.sets_per_group().into())
     }
 
     /// The code of an erasure-coded volume.

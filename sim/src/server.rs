@@ -296,6 +296,7 @@ pub async fn run(process: Arc<Process>) {
         state.iter().for_each(|state| drop(collect_garbage(state, node)));
         server.exports.close_idle();
         snapshots::healing::tick(&server.volume, &server.ways.propose);
+        brickfs_volume::coding::keep_fragments(&server.volume, &server.ways.propose);
     });
     every(&process, 1_000, async |server| quotas::tick_usage(&server.volume));
     every(&process, 1_000, async |server| quotas::watch::run(&server.volume, &server.ways.propose).await);

@@ -102,7 +102,7 @@ fn coded_histories_keep_their_data_and_leave_no_garbage() {
     use Event::{CodingOff, FragmentCollected, FragmentDestroyed, NodeLost, RowCoded, RowDecoded, RowThawed};
     use Event::{Failover, Heal, KillAtStoreCall, Partition, PowerLoss};
     let coding = [RowCoded, RowThawed, RowDecoded, FragmentCollected, FragmentDestroyed, NodeLost, CodingOff];
-    let faults = [Failover, Heal, KillAtStoreCall, Partition, PowerLoss];
+    let faults = [Failover, Heal, KillAtStoreCall, Partition, PowerLoss, Event::DiskLost, Event::Rebuild];
     check_seeds(Scenario::coded, CODED_SEEDS, &[&coding[..], &faults].concat());
 }
 

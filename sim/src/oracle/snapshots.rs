@@ -79,6 +79,7 @@ pub fn restore(cluster: &Arc<Cluster>, name: &str) {
         }
         command(manager::snapshot(cluster, SnapshotAction::Staged { number: restore.number, brick: member.brick }));
     }
+    super::coding::note_swapping(cluster, true);
     command(Command::StartVolume { name: VOLUME_NAME.into() });
     let map = cluster.manager.map().1;
     for (set, member) in map.live_sets().flat_map(|set| set.members.iter().map(move |member| (set, member))) {

@@ -91,7 +91,7 @@ impl<'a> Sample<'a> {
     }
 
     /// Harms the fragments with these cell indexes.
-    fn harm(&self, indexes: impl IntoIterator<Item = u8>, harm: Harm) {
+    pub fn harm(&self, indexes: impl IntoIterator<Item = u8>, harm: Harm) {
         let (attempt, geometry) = (self.attempt(), self.stage.cluster.scenario.geometry());
         let group = coding::group(&self.stage.map(), geometry, self.file.home);
         for index in indexes {
@@ -101,7 +101,7 @@ impl<'a> Sample<'a> {
 }
 
 /// Requires that a script passes, and that it ends in a finding with `symptom` if the servers make a mistake.
-fn assert_caught(mistake: Mistake, symptom: &str, script: impl Fn(&Stage)) {
+pub fn assert_caught(mistake: Mistake, symptom: &str, script: impl Fn(&Stage)) {
     for code in ["2+1", "4+2"] {
         play(coded_volume(code), &script);
         let findings = mistake.during(|| {

@@ -7,6 +7,8 @@ mod coding;
 mod coding_crashes;
 mod coding_limits;
 mod coding_quotas;
+mod coding_rebuilds;
+mod coding_snapshots;
 mod common_outages;
 mod comparisons;
 mod crashes;

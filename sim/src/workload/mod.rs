@@ -219,7 +219,9 @@ impl<'a> Workload<'a> {
     /// Checks a restored volume, and removes the file that may have pages without a good replica.
     pub async fn check_restored(&self) {
         let client = &self.clients[0];
-        let rot = self.rot.as_ref().expect("an erasure-coded volume has no snapshots");
+        let Some(rot) = &self.rot else {
+            return self.sequence.check_restored(client).await.unwrap_or_else(|finding| self.cluster.fail(finding));
+        };
         rot.check_restored(client).await.unwrap_or_else(|finding| self.cluster.fail(finding));
         let removed = client.call(unlink((self.outer, "rotting"))).await.map(drop);
         let removed = removed.map_err(|errno| format!("the restored volume cannot be changed: {errno}"));

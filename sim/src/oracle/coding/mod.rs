@@ -3,9 +3,10 @@
 //! | rule | checked |
 //! |---|---|
 //! | A sealed fragment never changes. | after each step |
-//! | All fragments are durable as long as an in-sync replica refers to them, or could after a power loss. | after each step |
+//! | All fragments are durable as long as an in-sync replica refers to them, or could after a power loss. Only a brick that is listed as rebuilding may lack some. | after each step |
 //! | On an in-sync replica, a row is punched only when its map is durable, and unmapped only when its data is. | after each step |
 //! | Every fragment is referred to, every mapped row is a hole, and nothing is mapped after `coding off`. | at rest |
+//! | Every harmed fragment that is still needed has its original content again. | after a scrub |
 //!
 //! The checks after each step do not wait for a power loss to strike at the right moment. They also do not rely on the order
 //! of the journal. `workload::coded` checks what programs see.
@@ -13,15 +14,16 @@
 mod view;
 
 use crate::cluster::{Cluster, Event, lock};
-use crate::disk::brick_path;
 use crate::disk::content::{Content, Corruption};
-use crate::process::node_index;
+use crate::process::{node_id, node_index};
+use brickfs_cluster::state::VolumeState;
 use brickfs_coding::FragmentKey;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::coding::Geometry;
 use brickfs_common::fop::ObjectRef;
-use brickfs_common::ids::SetId;
+use brickfs_common::ids::{BrickId, SetId};
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{Mutex, MutexGuard};
 pub use view::Attempt;
 use view::BrickView;
@@ -57,6 +59,11 @@ struct State {
     /// The content of each fragment when it was first seen to be durable.
     sealed: BTreeMap<(Brick, Attempt), Content>,
     harmed: BTreeSet<(Brick, Attempt)>,
+    /// The brick and the incarnation of each view.
+    identities: BTreeMap<Brick, (BrickId, u64)>,
+    /// The bricks whose disks have died, until they are replaced.
+    dead: BTreeSet<Brick>,
+    is_swapping: bool,
     /// A violation lasts for many steps, so only the first is reported.
     has_failed: bool,
 }
@@ -66,7 +73,7 @@ struct State {
 pub struct CodedData(Mutex<State>);
 
 fn bricks_of(set: &SetMap) -> impl Iterator<Item = Brick> {
-    set.members.iter().map(|member| (node_index(member.node), set.id))
+    set.bricks().map(|member| (node_index(member.node), set.id))
 }
 
 fn in_sync(set: &SetMap) -> impl Iterator<Item = Brick> {
@@ -84,6 +91,18 @@ pub fn group(map: &VolumeMap, geometry: Geometry, set: SetId) -> Vec<Brick> {
 }
 
 impl State {
+    /// Forgets the bricks that have left the map, or have got another disk.
+    fn follow(&mut self, map: &VolumeMap) {
+        let bricks = map.sets.iter().flat_map(|set| bricks_of(set).zip(set.bricks()));
+        let now = BTreeMap::from_iter(bricks.map(|(brick, member)| (brick, (member.brick, member.incarnation))));
+        let before = std::mem::replace(&mut self.identities, now.clone());
+        let is_same = |brick: &Brick| now.get(brick).is_some_and(|it| before.get(brick) == Some(it));
+        self.views.retain(|brick, _| is_same(brick));
+        self.sealed.retain(|(brick, _), _| is_same(brick));
+        self.dead.retain(is_same);
+        self.read_at.retain(|node, _| now.keys().all(|brick| brick.0 != *node || is_same(brick)));
+    }
+
     /// Reads the bricks that have changed, and checks how they have. Returns whether there were any.
     fn refresh(&mut self, cluster: &Cluster, map: &VolumeMap, is_forced: bool, findings: &mut Vec<String>) -> bool {
         let (geometry, mut has_changed) = (cluster.scenario.geometry(), false);
@@ -122,10 +141,13 @@ impl State {
         has_changed
     }
 
-    fn check_references(&self, map: &VolumeMap, geometry: Geometry) -> Option<String> {
-        for set in &map.sets {
+    fn check_references(&self, volume: &VolumeState, geometry: Geometry) -> Option<String> {
+        let map = &volume.map;
+        let is_complete =
+            |it: &Brick| !self.dead.contains(it) && !volume.rebuilding.contains_key(&self.identities[it].0);
+        for set in map.live_sets() {
             let needed = BTreeSet::from_iter(in_sync(set).flat_map(|brick| &self.views[&brick].needed));
-            for brick in group(map, geometry, set.id) {
+            for brick in group(map, geometry, set.id).into_iter().filter(is_complete) {
                 for attempt in needed.iter().filter(|it| !self.harmed.contains(&(brick, ***it))) {
                     let symptom = match self.views[&brick].fragments.get(attempt) {
                         Some(fragment) if fragment.is_durable => continue,
@@ -174,11 +196,19 @@ fn observe(cluster: &Cluster) -> MutexGuard<'_, State> {
     let (mut state, (version, map), mut findings) = (lock(&cluster.coded.0), cluster.manager.map(), Vec::new());
     let (geometry, is_new_map) =
         (cluster.scenario.geometry(), std::mem::replace(&mut state.version, version) != version);
+    if is_new_map {
+        state.follow(&map);
+    }
+    let volume = cluster.manager.volume();
     let has_changed = state.refresh(cluster, &map, false, &mut findings) || is_new_map;
-    if has_changed && !state.has_failed && state.check_references(&map, geometry).is_some() {
+    if has_changed && !state.has_failed && state.check_references(&volume, geometry).is_some() {
         // A sync of data alone does not move the journal, so a view can be out of date in that respect.
         state.refresh(cluster, &map, true, &mut findings);
-        findings.extend(state.check_references(&map, geometry));
+        findings.extend(state.check_references(&volume, geometry));
+    }
+    // While a brick swaps its contents for restored ones, its fragments are among those. The next start is checked again.
+    if state.is_swapping {
+        findings.clear();
     }
     if !findings.is_empty() && !std::mem::replace(&mut state.has_failed, true) {
         cluster.fail(findings.join("\n"));
@@ -195,7 +225,13 @@ pub fn check_step(cluster: &Cluster) {
 
 /// Why coding is not at rest yet, if it is not.
 pub fn unrest(cluster: &Cluster) -> Option<String> {
-    let is_on = cluster.manager.volume().coding?.is_on;
+    let volume = cluster.manager.volume();
+    let (is_on, snapshots) = (volume.coding?.is_on, &volume.snapshots);
+    if let Some(brick) = volume.rebuilding.keys().next() {
+        return Some(format!("brick {brick} is not rebuilt"));
+    }
+    // Scripts check when the fragments of snapshots go.
+    let has_trees = !snapshots.all.is_empty() || snapshots.restored > Some(snapshots.dropped_up_to);
     let (state, map, geometry) = (observe(cluster), cluster.manager.map().1, cluster.scenario.geometry());
     for (brick, view) in &state.views {
         for (offset, row) in view.mapped_rows() {
@@ -211,7 +247,7 @@ pub fn unrest(cluster: &Cluster) -> Option<String> {
         let rows = replicas.iter().flat_map(|replica| state.views[replica].mapped_rows());
         let referred = BTreeSet::from_iter(rows.map(|(_, row)| row.attempt));
         let surplus = view.fragments.keys().find(|attempt| !referred.contains(attempt)).map(Attempt::to_string);
-        if let Some(name) = surplus.as_ref().or(view.unsealed.first()) {
+        if let Some(name) = surplus.as_ref().filter(|_| !has_trees).or(view.unsealed.first()) {
             return Some(format!("{GARBAGE_REMAINS} {name} on {brick:?}"));
         }
     }
@@ -224,8 +260,9 @@ pub fn unrest(cluster: &Cluster) -> Option<String> {
 /// A sweep keeps all fragments while files are set aside. The operator removes those files, as the manual allows at any time.
 pub fn discard_unconfirmed_files(cluster: &Cluster) {
     let map = cluster.manager.map().1;
-    for (node, set) in map.sets.iter().filter(|_| cluster.scenario.coding.is_some()).flat_map(bricks_of) {
-        let (disks, path) = (&cluster.nodes[node].disks, brick_path(node, set.0.into()).join(UNCONFIRMED));
+    let sets = map.sets.iter().filter(|_| cluster.scenario.coding.is_some());
+    for ((node, set), member) in sets.flat_map(|set| bricks_of(set).zip(set.bricks())) {
+        let (disks, path) = (&cluster.nodes[node].disks, Path::new(&member.path).join(UNCONFIRMED));
         if disks.lock().has_path(set, UNCONFIRMED) {
             disks.as_operator(|| brickfs_store::fs::remove_tree(path)).expect("the disk works");
         }
@@ -266,10 +303,42 @@ pub fn harm(cluster: &Cluster, brick: Brick, attempt: Attempt, harm: Harm) {
         let size = disks.content(inode).size;
         return disks.corrupt_exposed(inode, offset.rem_euclid(size as i64) as u64, Corruption::FlippedByte);
     }
-    let path = brick_path(brick.0, brick.1.0.into());
+    let map = cluster.manager.map().1;
+    let path = Path::new(&map.sets[usize::from(brick.1.0)].member_on(node_id(brick.0)).expect("the brick exists").path);
     // The attempt does not say which set of the group has the file.
     for set in cluster.manager.map().1.sets.iter().map(|set| set.id) {
         let key = FragmentKey { set, gfid: attempt.gfid, segment: attempt.segment, id: attempt.id };
-        disks.as_operator(|| brickfs_store::fragments::delete(&path, &key)).expect("the disk works");
+        disks.as_operator(|| brickfs_store::fragments::delete(path, &key)).expect("the disk works");
     }
+}
+
+/// Excuses a brick whose disk is about to die.
+pub fn note_dead_disk(cluster: &Cluster, brick: Brick) {
+    observe(cluster).dead.insert(brick);
+}
+
+/// The bricks of a set's group that have a dead disk, or are being rebuilt.
+pub fn incomplete(cluster: &Cluster, set: SetId) -> Vec<Brick> {
+    let (state, volume) = (observe(cluster), cluster.manager.volume());
+    let mut bricks = group(&volume.map, cluster.scenario.geometry(), set);
+    bricks.retain(|it| state.dead.contains(it) || volume.rebuilding.contains_key(&state.identities[it].0));
+    bricks
+}
+
+/// From now on, the harmed fragments that maps refer to must be durable again, and have their original content.
+pub fn require_restored(cluster: &Cluster) {
+    let mut state = observe(cluster);
+    let needed = BTreeSet::from_iter(state.views.values().flat_map(|view| view.needed.iter().copied()));
+    state.harmed.retain(|(_, attempt)| !needed.contains(attempt));
+    state.read_at.clear();
+    drop(state);
+    check_step(cluster);
+}
+
+/// Suspends the checks while the bricks of a restored volume swap their contents, or resumes them with new views.
+pub fn note_swapping(cluster: &Cluster, is_swapping: bool) {
+    let mut state = lock(&cluster.coded.0);
+    state.is_swapping = is_swapping;
+    state.views.clear();
+    state.read_at.clear();
 }

@@ -1,8 +1,9 @@
 //! A history of an erasure-coded volume. `rewriter` and `lifetimes` are its programs, and `oracle::coding` watches the disks.
 //!
-//! Beside the usual faults, the operator may switch coding off and on, and as many bricks as the code has parity may lose
-//! fragments. When the volume has come to rest, it may lose nodes for good, or coding may be switched off.
+//! Beside the usual faults, the operator may switch coding off and on or replace bricks, and as many bricks as the code has
+//! parity may lose fragments or their disks. When the volume has come to rest, it may lose nodes for good, or coding may be switched off.
 
+pub mod disks;
 mod lifetimes;
 pub mod model;
 pub mod rewriter;
@@ -15,7 +16,7 @@ use crate::fops::{ROOT, create, fsync, mkdir};
 use crate::mount::{Mount, Options, WakeUp};
 use crate::oracle::coding::{self, Brick, Harm};
 use crate::scenario::Loss;
-use crate::{manager, oracle};
+use crate::{manager, oracle, replacement};
 use brickfs_common::errno::Errno;
 use futures::future::{LocalBoxFuture, join_all};
 use futures::stream::FuturesUnordered;
@@ -159,11 +160,13 @@ async fn switch_coding(cluster: &Cluster, is_on: bool) {
 }
 
 /// The faults and commands that only a coded volume has.
-pub async fn disturb(cluster: &Cluster) {
+pub async fn disturb(cluster: &Arc<Cluster>) {
     let Some(plan) = cluster.scenario.coding else { return };
     let destroy = async {
         if plan.loss == Loss::Fragments {
             destroy_fragments(cluster).await;
+        } else if plan.loss == Loss::Disks {
+            join_all((0..4).map(|_| disks::lose_one(cluster))).await;
         }
     };
     let switch = async {
@@ -193,12 +196,22 @@ pub async fn play(cluster: &Arc<Cluster>, clients: &[Client], mounts: &OnceCell<
     cluster.nodes.iter().for_each(|node| node.disks.lock().has_cold_cache = cluster.is_one_in(2));
     let programs = Programs::set_up(cluster, clients, mounts.get_or_init(|| all)).await?;
     let away = join_all(programs.mounts.iter().map(|mount| faults::disturb_mount(cluster, mount)));
-    futures::join!(programs.run(WORK_TIME), faults::inject(cluster), disturb(cluster), away);
+    futures::join!(
+        programs.run(WORK_TIME),
+        faults::inject(cluster),
+        disturb(cluster),
+        replacement::operate(cluster),
+        away
+    );
     if cluster.has_findings() {
         // The remaining checks would wait long, and only repeat them.
         return Ok(());
     }
     programs.check_at_rest().await?;
+    if cluster.scenario.coding.is_some_and(|plan| plan.loss == Loss::Fragments) {
+        disks::scrub(cluster).await;
+        coding::require_restored(cluster);
+    }
     if cluster.scenario.coding.is_some_and(|plan| plan.loss == Loss::Nodes) {
         programs.lose_nodes().await?;
     } else if cluster.is_one_in(2) {
