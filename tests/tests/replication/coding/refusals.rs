@@ -1,67 +1,40 @@
-//! What coding does not support yet: bricks on ext4, and commands that would lose fragments. The options are hidden.
+//! What coding does not support: bricks on ext4. The options are hidden.
 
-use super::volume::{Coded, MIB, SMALL_SEGMENTS, WITHIN, contents, must_hold, open_to_write, write_synced};
+use super::volume::{Coded, SMALL_SEGMENTS};
 use anyhow::ensure;
-use brickfs_tests::at::At as _;
 use brickfs_tests::case::case;
 use brickfs_tests::copies::VOLUME;
-use brickfs_tests::eventually::eventually;
-use brickfs_tests::loop_fs::Kind;
+use brickfs_tests::loop_fs::{Kind, LoopFs};
 use brickfs_tests::needs::{LOOP_MOUNT, MOUNT};
 use brickfs_tests::nodes::brick_on;
 use brickfs_tests::run::{program, shell};
-use std::os::unix::fs::FileExt as _;
 
 #[test]
-fn files_on_ext4_bricks_stay_plain_and_usable() {
+fn bricks_on_ext4_are_refused_in_one_line_and_nothing_is_changed() {
     case(LOOP_MOUNT, |case| {
-        let volume = Coded::start(case, 3, Some((Kind::Ext4, 64)))?;
+        let volume = Coded::start(case, 3, None)?;
         volume.code(SMALL_SEGMENTS)?;
-        let (mut data, epoch, nodes) = (contents(case, 0, 3 * MIB), volume.epoch()?, &volume.copies.nodes);
-        volume.on_new_mount(|root| write_synced(&root.join("file"), &data))?;
-        let is_refusal = |line: &str| line.contains("erasure coding") && line.contains("EOPNOTSUPP");
-        eventually("the primary has tried to code the file", WITHIN, || {
-            nodes.numbers().any(|node| nodes.log(node).lines().any(is_refusal))
-        })?;
-
-        data[MIB..][..3].copy_from_slice(b"new");
-        volume.on_new_mount(|root| open_to_write(&root.join("file"))?.write_all_at(b"new", MIB as u64).at(root))?;
-        volume.on_new_mount(|root| must_hold(&root.join("file"), &data))?;
-        volume.wait_plain("file", &data)?;
-        let fragments = volume.fragments()?;
-        ensure!(fragments.is_empty(), "{fragments:#?}");
-        volume.copies.wait_whole(1)?;
-        ensure!(volume.epoch()? == epoch, "a brick has left the set");
-        Ok(())
-    });
-}
-
-#[test]
-fn snapshots_and_brick_changes_are_refused_in_one_line_and_change_nothing() {
-    case(MOUNT, |case| {
-        let (volume, data) = (Coded::start(case, 3, None)?, contents(case, 0, MIB));
-        volume.code(SMALL_SEGMENTS)?;
-        volume.on_new_mount(|root| write_synced(&root.join("file"), &data))?;
-        volume.wait_coded("file", 0..MIB)?;
-        let (nodes, old) = (&volume.copies.nodes, brick_on(1, volume.bricks()[0]));
-        let paths = [1, 2, 3].map(|node| volume.copies.dir.join(format!("added-{node}")));
-        let new = [1, 2, 3].map(|node| brick_on(node, &paths[node - 1]));
-        let commands: [&[&str]; 4] = [
-            &["snapshot", "create", VOLUME, "first"],
-            &["volume", "replace-brick", VOLUME, &old, &new[0], "--force"],
-            &["volume", "reset-brick", VOLUME, &old],
-            &["volume", "add-brick", VOLUME, &new[0], &new[1], &new[2], "--force"],
-        ];
-        let (state, fragments) = (nodes.wait_equal()?["volumes"].take(), volume.fragments()?);
-        ensure!(!state.is_null(), "the cluster state has no volumes");
-        for command in commands {
+        let (nodes, disk) = (&volume.copies.nodes, LoopFs::make(&volume.copies.dir, "ext4", Kind::Ext4, 64)?);
+        let paths = [1, 2, 3].map(|node| disk.path().join(format!("brick-{node}")));
+        let (old, new) = (brick_on(1, volume.bricks()[0]), [1, 2, 3].map(|node| brick_on(node, &paths[node - 1])));
+        let must_refuse = |command: &[&str]| {
+            let state = nodes.wait_equal()?["volumes"].take();
             let line = nodes.brickctl(2, command)?.refused(1)?;
-            ensure!(line.contains("erasure-coded data, which does not support"), "{command:?}: {line}");
-            ensure!(nodes.wait_equal()?["volumes"] == state, "{command:?} has changed the volume");
-            ensure!(!paths.iter().any(|path| path.exists()), "{command:?} has left a directory");
-        }
-        ensure!(volume.fragments()? == fragments, "the fragments have changed");
-        volume.on_new_mount(|root| must_hold(&root.join("file"), &data))
+            ensure!(line.contains("is on ext4") && line.contains("XFS"), "{command:?}: {line}");
+            ensure!(!state.is_null() && nodes.wait_equal()?["volumes"] == state, "{command:?} has changed a volume");
+            Ok(())
+        };
+        must_refuse(&["volume", "create", "other", "--disperse", "3", &new[0], &new[1], &new[2], "--force"])?;
+        must_refuse(&["volume", "replace-brick", VOLUME, &old, &new[0], "--force"])?;
+        must_refuse(&["volume", "add-brick", VOLUME, &new[0], &new[1], &new[2], "--force"])?;
+        ensure!(!paths.iter().any(|path| path.exists()), "a refusal has left a directory");
+        nodes
+            .brickctl(
+                2,
+                &["volume", "create", "other", "--replica=3", &new[0], &new[1], &new[2], "--force", "--start"],
+            )?
+            .ok()?;
+        must_refuse(&["volume", "set", "other", "coding", "2+1"])
     });
 }
 

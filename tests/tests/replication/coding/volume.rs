@@ -46,7 +46,6 @@ impl Coded {
         let members = Vec::from_iter((1..=count).map(|node| (node, path(node))));
         let sets = members.chunks(REPLICAS).map(<[_]>::to_vec).collect();
         let volume = Coded { copies: Copies::start_placed(Nodes::cluster(&dir, count)?, dir, sets, &[])?, disks };
-        volume.set("min-in-sync", &(REPLICAS - count / REPLICAS).to_string())?;
         volume.copies.wait_whole(1)?;
         Ok(volume)
     }

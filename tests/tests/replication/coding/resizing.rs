@@ -1,0 +1,42 @@
+//! Groups that are added to a dispersed volume and removed from it.
+
+use super::dispersed::{Dispersed, VOLUME};
+use super::volume::{MIB, WITHIN};
+use anyhow::ensure;
+use brickfs_tests::case::case;
+use brickfs_tests::eventually::eventually_ok;
+use brickfs_tests::needs::MOUNT;
+
+/// gluster/glusterfs 879
+#[test]
+fn all_contents_stay_visible_while_a_group_is_added_and_another_is_removed() {
+    case(MOUNT, |case| {
+        let mut volume = Dispersed::start(case, 3, &[1, 2, 3, 1, 2, 3])?;
+        let (files, added) = (volume.add_files(case, 6)?, volume.new_disks("added", &[1, 1, 2, 2, 3, 3], 200)?);
+        let (old, new) = (volume.bricks.clone(), Vec::from_iter(added.iter().map(String::as_str)));
+        let old = Vec::from_iter(old.iter().map(String::as_str));
+        volume.run("snapshot create", &["before", "--copy"])?.ok()?;
+        volume.run("volume set", &["rebalance-throttle", "aggressive"])?.ok()?;
+        let line = volume.run("volume add-brick", &new[..3])?.refused(1)?;
+        ensure!(line.contains("whole groups of 6 bricks"), "{line}");
+
+        let mount = volume.mount("m")?;
+        files.use_during(mount.path(), || {
+            volume.run("volume add-brick", &new)?.ok()?;
+            let line = volume.run("volume remove-brick", &[&old[..3], &["start"]].concat())?.refused(1)?;
+            ensure!(line.contains("whole groups") && line.contains(old[5]), "{line}");
+            volume.run("volume remove-brick", &[&old[..], &["start"]].concat())?.ok()?;
+            eventually_ok("the old group is empty", WITHIN, || {
+                volume.run("volume remove-brick", &[&old[..], &["commit"]].concat())?.ok().map(drop)
+            })
+        })?;
+        mount.unmount()?;
+        volume.wait_coded(6 * 2 * MIB, &files.names)?;
+
+        volume.nodes.kill(3)?;
+        volume.check(&files)?;
+        let snapshot = volume.mount_source(&format!("{VOLUME}@before"), "snapshot")?;
+        files.check(snapshot.path())?;
+        snapshot.unmount()
+    });
+}
