@@ -10,6 +10,7 @@ use crate::oracle::coding::{self, Harm};
 use crate::workload::coded::disks;
 use brickfs_cluster::command::{BrickAt, Command};
 use brickfs_common::coding::BrickCoding;
+use brickfs_common::jobs::JobKind;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_volume::coding::Ask;
 
@@ -263,5 +264,61 @@ fn a_configuration_that_has_lost_its_code_gets_it_back_from_the_bricks() {
         stage.until(|| manager.volume().coding.is_some());
         assert_eq!(manager.volume().coding.unwrap().geometry, stage.cluster.scenario.geometry());
         sample.check();
+    });
+}
+
+#[test]
+fn a_count_asks_only_as_many_other_bricks_as_the_code_has_parity() {
+    play(coded_volume("4+2"), |stage| {
+        let sample = Sample::coded(stage);
+        stage.kill(1);
+        let listings = stage.hold(|it| {
+            it.to != Host::Node(1)
+                && matches!(it.body, Body::Peer(_, PeerCall::Fragment(call)) if matches!(call.ask, Ask::List(..)))
+        });
+        stage.boot(1);
+        stage.until_caught(listings);
+        stage.sleep(50);
+        assert_eq!(stage.hits(listings), 2);
+        stage.release(listings);
+        stage.until(|| status(stage, 1).fragment_bytes == Some(sample.data.len() as u64 / 4));
+    });
+}
+
+#[test]
+fn a_rebuild_that_has_passed_one_of_two_sets_is_half_done() {
+    play(coded_volume("4+2"), |stage| {
+        let sample = Sample::coded(stage);
+        let second_set = stage.hold(|it| {
+            matches!(it.body, Body::Peer(_, PeerCall::Fragment(call)) if matches!(call.ask, Ask::List(SetId(1), _)))
+        });
+        swap_disk(stage, 4);
+        let done_ppm = || {
+            let server = stage.cluster.nodes[4].process()?.server()?;
+            let jobs = server.volume.lock().brick(SetId(1))?.jobs().list();
+            jobs.iter().find(|job| job.kind == JobKind::Rebuild && job.subject.is_empty())?.done_ppm
+        };
+        stage.until_caught(second_set);
+        assert_eq!(done_ppm(), Some(500_000));
+        stage.release(second_set);
+        stage.until(|| is_rebuilt(stage));
+        sample.check();
+    });
+}
+
+/// Deleted files leave such directories behind.
+#[test]
+fn a_scrub_gets_past_more_empty_handle_directories_than_one_step_reads() {
+    play(coded_volume("2+1"), |stage| {
+        let sample = Sample::coded(stage);
+        for bucket in 0..20 {
+            let path = brick_path(1, 0).join(format!(".brickfs/handles/00/{bucket:02x}"));
+            stage.cluster.nodes[1].disks.as_operator(|| brickfs_store::fs::create_dir_all(&path)).unwrap();
+        }
+        sample.harm(0..3, Harm::Deleted);
+        stage.block_on(disks::scrub(&stage.cluster));
+        assert_eq!(status(stage, 1).lost_count, 1);
+        stage.run(unlink(sample.entry));
+        stage.until(|| lost_count(stage) == 0);
     });
 }

@@ -50,6 +50,8 @@ pub struct Pass {
     /// The fragments of the last listing that are left to check.
     pub queue: VecDeque<FragmentKey>,
     fenced: Option<SetId>,
+    /// The walk over the row maps. A step can end without a new position, so a new walker might repeat it for ever.
+    walker: Option<Walker>,
 }
 
 fn first_set(site: &Site) -> u16 {
@@ -64,7 +66,7 @@ impl Pass {
             site.holdings.with(|holdings| holdings.begin_count(start));
         }
         let progress = saved.unwrap_or(Progress { next: Some(start), verifies, has_deferred: false, bytes: 0 });
-        Pass { purpose, progress, queue: VecDeque::new(), fenced: None }
+        Pass { purpose, progress, queue: VecDeque::new(), fenced: None, walker: None }
     }
 
     /// The point from which it can continue after a restart.
@@ -87,7 +89,7 @@ impl Pass {
     pub async fn list(&mut self, site: &Site) -> Result<bool, Stop> {
         let Some((set, from)) = self.progress.next else { return Ok(false) };
         let (keys, next) =
-            if set == MAPS { list_maps(site, from).await? } else { self.list_bricks(site, set, from).await? };
+            if set == MAPS { self.list_maps(site, from).await? } else { self.list_bricks(site, set, from).await? };
         let next = next.map(|gfid| (set, gfid)).or_else(|| {
             let is_last = set == MAPS || (set.0 + 1).is_multiple_of(site.geometry.sets_per_group());
             let after = if is_last { MAPS } else { SetId(set.0 + 1) };
@@ -105,6 +107,30 @@ impl Pass {
         };
         self.progress.next = next;
         Ok(true)
+    }
+
+    /// The fragments that the maps of the next files on the brick refer to.
+    async fn list_maps(&mut self, site: &Site, from: Gfid) -> Result<(Vec<FragmentKey>, Option<Gfid>), Stop> {
+        let kept = self.walker.take();
+        let walk = move |brick: &std::path::Path| -> Result<_, Errno> {
+            let mut walker = kept.unwrap_or_else(|| Walker::new(brick, &[Area::Files, Area::Orphans], from));
+            let found = walker.step(WALK_FILES)?;
+            walker.warm(&found);
+            Ok((found, walker))
+        };
+        let (found, walker) = site.on_disk(walk).await?;
+        let mut state = site.volume.lock();
+        let (store, mut keys) = (state.brick(site.set).ok_or(Stop::UNAVAILABLE)?.store(), Vec::new());
+        // The store itself reports a map that cannot be read.
+        for (gfid, map) in found.iter().filter_map(|file| Some((file.gfid, store.row_map(&file.gfid).ok()??))) {
+            keys.extend(map.within(0..u64::MAX).map(|(segment, it)| FragmentKey {
+                set: site.set,
+                gfid,
+                segment,
+                id: it.id,
+            }));
+        }
+        Ok((keys, self.walker.insert(walker).position()))
     }
 
     async fn list_bricks(
@@ -167,27 +193,4 @@ async fn find_missing(site: &Site, keys: Vec<FragmentKey>) -> Result<(VecDeque<F
         Ok((missing, bytes))
     };
     site.on_disk(look).await
-}
-
-/// The fragments that the maps of the next files on the brick refer to.
-async fn list_maps(site: &Site, from: Gfid) -> Result<(Vec<FragmentKey>, Option<Gfid>), Stop> {
-    let walk = move |brick: &std::path::Path| -> Result<_, Errno> {
-        let mut walker = Walker::new(brick, &[Area::Files, Area::Orphans], from);
-        let found = walker.step(WALK_FILES)?;
-        walker.warm(&found);
-        Ok((found, walker.position()))
-    };
-    let (found, next) = site.on_disk(walk).await?;
-    let mut state = site.volume.lock();
-    let (store, mut keys) = (state.brick(site.set).ok_or(Stop::UNAVAILABLE)?.store(), Vec::new());
-    // The store itself reports a map that cannot be read.
-    for (gfid, map) in found.iter().filter_map(|file| Some((file.gfid, store.row_map(&file.gfid).ok()??))) {
-        keys.extend(map.within(0..u64::MAX).map(|(segment, it)| FragmentKey {
-            set: site.set,
-            gfid,
-            segment,
-            id: it.id,
-        }));
-    }
-    Ok((keys, next))
 }
