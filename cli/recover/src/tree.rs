@@ -175,8 +175,12 @@ impl<'a> Recovery<'a> {
         // Claims only name what a missing set has, so nothing is lost with an unreadable one.
         let dir = copies.first().map(|copy| copy.meta.gfid);
         let claims = self.current().filter_map(|brick| bare::claims(&brick.path, &dir?).ok()).flatten();
+        // A leftover claim can point to a set that has no entries in this directory, or that has been removed.
+        let homes = Vec::from_iter(copies.iter().filter(|copy| copy.is_home()));
+        let may_have_entries =
+            |set: SetId| homes.is_empty() || homes.iter().flat_map(|it| &it.meta.spread).any(|(it, _)| *it == set);
         for (name, home) in BTreeSet::from_iter(claims) {
-            if is_wanted(&name) && !self.has_set(home) {
+            if is_wanted(&name) && !self.has_set(home) && may_have_entries(home) {
                 self.sets.insert(home);
                 self.report.fail(&to.join(name), format_args!("it is stored on set {home}"));
             }

@@ -252,6 +252,11 @@ fn a_distributed_volume_and_its_snapshot_are_restored_and_bad_input_is_refused()
         let image = |brick| shell(r#"printf %s "$1"/.brickfs/snapshots/[0-9]*"#, &[brick])?.ok().map(PathBuf::from);
         let images = [image(&bricks[0])?, image(&bricks[1])?];
 
+        // A claim can outlast its name, and the set to which it points.
+        let leave_claims = r#"find "$1/.brickfs/claims" -type l -lname '*@1' | while read -r claim; do
+            ln -s "$(readlink "$claim" | sed 's/@1$/@7/')" "$claim-leftover" && echo "$claim"; done"#;
+        ensure!(!shell(leave_claims, &[&bricks[0]])?.ok()?.is_empty(), "the brick has no claims");
+
         let (full, _) = recover(case, &bricks, &[], 0)?;
         wanted.must_equal(&Tree::of(&full, Detail::Contents)?)?;
         let (to, ran) = recover(case, &images, &[], 0)?;
