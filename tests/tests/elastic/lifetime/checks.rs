@@ -74,7 +74,7 @@ impl Snapshots {
         let (manual, scheduled): (Vec<&str>, Vec<&str>) =
             names.iter().copied().partition(|it| it.starts_with("manual"));
         ensure!(manual.len() == self.manual.len() && (1..=SCHEDULED_MAX).contains(&scheduled.len()), "{list}");
-        ensure!(rows.iter().all(|row| row["copies"] == 2), "the volume is healthy with {list}");
+        ensure!(rows.iter().all(|row| row["copies"] == volume.shape.replicas()), "the volume is healthy with {list}");
         self.verified.retain(|name, _| names.contains(&name.as_str()));
         // Mounting these again would keep them for ever. `redundancy` still compares their images.
         let expired = &scheduled[..scheduled.len().saturating_sub(SCHEDULED)];
@@ -108,16 +108,18 @@ pub fn drop_cached_archive(root: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn must_be_two_equal_trees(roots: &[PathBuf]) -> anyhow::Result<()> {
+fn must_be_equal_replicas(volume: &Volume, roots: &[PathBuf]) -> anyhow::Result<()> {
     let read = |root: &Path| drop_cached_archive(root).and_then(|()| Tree::of_brick(root));
-    ensure!(roots.len() == 2, "the volume is healthy with only {roots:?}");
-    read(&roots[0])?.must_equal(&read(&roots[1])?).with_context(|| format!("the volume is healthy with {roots:?}"))
+    ensure!(roots.len() == volume.shape.replicas(), "the volume is healthy with only {roots:?}");
+    let first = read(&roots[0])?;
+    let compared = roots[1..].iter().try_for_each(|root| first.must_equal(&read(root)?));
+    compared.with_context(|| format!("the volume is healthy with {roots:?}"))
 }
 
-/// Every set has two equal replicas, and two equal images of each of its snapshots.
+/// Every set has all its replicas and all images of its snapshots, and they are equal.
 pub fn redundancy(volume: &Volume) -> anyhow::Result<()> {
     for disks in volume.sets()?.values() {
-        must_be_two_equal_trees(&disks.iter().map(|disk| disk.path()).collect::<Vec<_>>())?;
+        must_be_equal_replicas(volume, &disks.iter().map(|disk| disk.path()).collect::<Vec<_>>())?;
     }
     let state = volume.state()?;
     let map = state.map_with_drained();
@@ -125,7 +127,8 @@ pub fn redundancy(volume: &Volume) -> anyhow::Result<()> {
         for set in snapshot.sets() {
             let bricks = map.sets[usize::from(set.0)].members.iter().map(|member| Path::new(&member.path));
             let images: Vec<_> = bricks.map(|it| it.join(IMAGES_DIR).join(snapshot.number.to_string())).collect();
-            must_be_two_equal_trees(&images).with_context(|| format!("set {set} of snapshot '{}'", snapshot.name))?;
+            must_be_equal_replicas(volume, &images)
+                .with_context(|| format!("set {set} of snapshot '{}'", snapshot.name))?;
         }
     }
     let report = volume.json("volume heal", &["check"])?;

@@ -5,8 +5,9 @@ use super::PATIENCE;
 use super::checks::{FIRST_SNAPSHOT, Snapshots, images_exist};
 use super::programs::{Load, Programs};
 use super::rot::{BLOCK_BYTES, Block, has_archive};
-use super::volume::{Disk, KINDS, Volume};
-use super::{overlaps, repairs, spares};
+use super::shape::Shape;
+use super::volume::{Disk, KINDS, Volume, words};
+use super::{coding, overlaps, repairs, spares};
 use anyhow::{Context as _, ensure};
 use brickfs_tests::case::say;
 use brickfs_tests::eventually::eventually_ok;
@@ -89,10 +90,12 @@ impl Event {
     }
 
     /// The events of a round, in random order.
-    pub fn round(number: u64, rng: &mut StdRng) -> Vec<Event> {
+    pub fn round(number: u64, shape: Shape, rng: &mut StdRng) -> Vec<Event> {
         let mut events = EVENTS.map(|it| it.1).to_vec();
         events
             .retain(|event| number.is_multiple_of(REMOUNT_ROUNDS) || !(*event == Event::Restore || event.is_outage()));
+        // With three replicas, a spare never needs the old disk's copy of a damaged block.
+        events.retain(|event| *event != Event::SpareAndRot || shape.replicas() == 2);
         events.shuffle(rng);
         events
     }
@@ -257,11 +260,10 @@ fn swap_disk(volume: &mut Volume, rng: &mut StdRng) -> anyhow::Result<()> {
     volume.run("volume replace-brick", &[&old.brick(), &new]).map(drop)
 }
 
-/// Moves a brick to the third node.
+/// Moves a brick to the third node, if its set leaves one free.
 pub fn replace_brick(volume: &mut Volume, old: &Rc<Disk>, kind: Kind, flags: &[&str]) -> anyhow::Result<()> {
     detail(&format!("replace-brick onto {kind:?}"));
-    let taken = [old.node, volume.partner_of(old)?.node];
-    let node = (1..=3).find(|node| !taken.contains(node)).context("no node")?;
+    let node = volume.nodes_for(old)?.into_iter().find(|node| *node != old.node).unwrap_or(old.node);
     let (old, new) = (old.brick(), volume.new_disk(node, kind, None)?);
     volume.run("volume replace-brick", &[&[old.as_str(), new.as_str()], flags].concat()).map(drop)
 }
@@ -303,6 +305,9 @@ fn rot(volume: &Volume, rng: &mut StdRng) -> anyhow::Result<()> {
     volume.settle()?;
     let disk = choose_disk(volume, rng, has_archive)?;
     Block::choose(&disk, rng)?.damage(&disk)?;
+    if volume.shape.is_coded() {
+        coding::damage_fragment(&disk, rng)?;
+    }
     volume.scrub().pass().map(drop)
 }
 
@@ -319,25 +324,26 @@ fn wait_for_layout(volume: &Volume) -> anyhow::Result<()> {
 }
 
 fn grow(volume: &mut Volume) -> anyhow::Result<()> {
-    let [first, second] = volume.new_set()?;
-    volume.run("volume add-brick", &[&first, &second])?;
+    let bricks = volume.new_group()?;
+    volume.run("volume add-brick", &words(&bricks))?;
     wait_for_layout(volume)?;
     volume.run("volume rebalance", &["start"])?;
     wait_for_moves(volume, "volume rebalance", &["status"])
 }
 
-/// Removes a set, or all but two: a restore brings removed sets back.
+/// Removes a group of sets, or all but two: a restore brings removed sets back.
 fn shrink(volume: &mut Volume, rng: &mut StdRng) -> anyhow::Result<()> {
-    if volume.sets()?.len() == 1 {
+    if volume.groups()?.len() == 1 {
         grow(volume)?;
     }
-    let sets = volume.sets()?;
-    for (set, disks) in sets.iter().sample(rng, (sets.len() - 2).max(1)) {
-        detail(&format!("set {set} is removed"));
-        let (first, second) = (disks[0].brick(), disks[1].brick());
-        volume.run("volume remove-brick", &[&first, &second, "start"])?;
-        wait_for_moves(volume, "volume remove-brick", &[&first, &second, "status"])?;
-        volume.run("volume remove-brick", &[&first, &second, "commit"])?;
+    let groups = volume.groups()?;
+    for disks in groups.iter().sample(rng, (groups.len() - 2).max(1)) {
+        let bricks = Vec::from_iter(disks.iter().map(|disk| disk.brick()));
+        detail(&format!("{} are removed", bricks.join(" ")));
+        let args = |action| [words(&bricks), vec![action]].concat();
+        volume.run("volume remove-brick", &args("start"))?;
+        wait_for_moves(volume, "volume remove-brick", &args("status"))?;
+        volume.run("volume remove-brick", &args("commit"))?;
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! A changing tree and its model. Each change is atomic and synced, so a snapshot has to equal one state of the model.
 
+use super::shape::Shape;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
 use rand::RngExt as _;
@@ -8,6 +9,7 @@ use rand::seq::IteratorRandom as _;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,6 +19,8 @@ const RECORD_BYTES: usize = 1_024;
 /// A block is a hole exactly if its first record is unwritten.
 const BLOCK_RECORDS: usize = 4;
 const RECORDS_MAX: usize = 100;
+/// The sizes of the files that a dispersed volume codes.
+pub const LARGE_RECORDS: Range<usize> = 1_100..3_500;
 const DIRECTORIES: usize = 3;
 const NAMES_MAX: usize = 24;
 /// A new file is written under this name, which the model ignores.
@@ -89,14 +93,15 @@ impl Model {
         Ok(((blocks * BLOCK_RECORDS * RECORD_BYTES) as u64, (files.len() + dirs) as u64))
     }
 
-    pub fn choose_change(&self, rng: &mut StdRng) -> Change {
+    pub fn choose_change(&self, shape: Shape, rng: &mut StdRng) -> Change {
         let name = PathBuf::from(format!("{:016x}", rng.random::<u64>()));
         let dirs: Vec<&PathBuf> = self.0.iter().filter(|(_, tags)| tags.is_empty()).map(|(path, _)| path).collect();
         if dirs.len() < DIRECTORIES {
             return Change::MakeDir(name);
         }
         let dir = dirs[rng.random_range(0..dirs.len())];
-        let content: Vec<u64> = (0..rng.random_range(1..RECORDS_MAX)).map(|_| rng.random()).collect();
+        let sizes = if shape.is_coded() && rng.random_ratio(1, 4) { LARGE_RECORDS } else { 1..RECORDS_MAX };
+        let content: Vec<u64> = (0..rng.random_range(sizes)).map(|_| rng.random()).collect();
         let Some((file, tags)) = self.0.iter().filter(|(_, tags)| !tags.is_empty()).choose(rng) else {
             return Change::Replace(dir.join(name), content);
         };
@@ -150,8 +155,13 @@ impl Model {
 }
 
 impl Change {
-    pub fn may_need_space(&self) -> bool {
-        !matches!(self, Change::Remove(_) | Change::Truncate(..))
+    pub fn may_need_space(&self, shape: Shape) -> bool {
+        match self {
+            Change::Remove(_) => false,
+            // A coded row has to be thawed before it can be cut.
+            Change::Truncate(..) => shape.is_coded(),
+            _ => true,
+        }
     }
 
     /// Makes the change durably. Files are opened with the further `flags`.

@@ -4,6 +4,7 @@
 //! `docs/contributing.md` lists the settings. The seed fixes the events and the programs' choices, but not their timing.
 
 mod checks;
+mod coding;
 mod diagnosis;
 mod events;
 mod figures;
@@ -12,6 +13,7 @@ mod overlaps;
 mod programs;
 mod repairs;
 mod rot;
+mod shape;
 mod spares;
 mod volume;
 
@@ -23,6 +25,7 @@ use diagnosis::Diagnosis;
 use events::Event;
 use programs::Programs;
 use rand::rngs::StdRng;
+use shape::Shape;
 use std::time::{Duration, Instant};
 use volume::Volume;
 
@@ -41,21 +44,22 @@ fn a_volume_outlasts_random_operator_events() -> anyhow::Result<()> {
     let listed: Option<Vec<Event>> = setting("LIFETIME_EVENTS")
         .map(|text| text.split(',').map(Event::named).collect::<anyhow::Result<_>>())
         .transpose()?;
+    let shape = setting("LIFETIME_VOLUME").map_or(Ok(Shape::Replicated), |name| Shape::named(&name))?;
     let needs = [LOOP_MOUNT, BTRFS, &["sqlite3", "fsfreeze", "xfs_db", "xfs_repair"].map(Need::Program)].concat();
-    long_case(&needs, (!is_soak()).then_some(CI_SEED), duration, |case| live(case, duration, listed));
+    long_case(&needs, (!is_soak()).then_some(CI_SEED), duration, |case| live(case, shape, duration, listed));
     Ok(())
 }
 
 /// Listed events all happen at least once, however short the duration is.
-fn live(case: &Case, duration: Duration, listed: Option<Vec<Event>>) -> anyhow::Result<()> {
+fn live(case: &Case, shape: Shape, duration: Duration, listed: Option<Vec<Event>>) -> anyhow::Result<()> {
     say(&format!("lifetime: BRICKFS_SEED={} LIFETIME_SECONDS={}", case.seed(), duration.as_secs()));
     let (begun, mut order) = (Instant::now(), case.rng(0));
-    let volume = Volume::start(case)?;
+    let volume = Volume::start(case, shape)?;
     let programs = Programs::start(&volume, case.rng(1))?;
     let mut life = Life { programs, volume, snapshots: Snapshots::default() };
     let mut memory = figures::MemoryHistory::default();
     let least = listed.as_ref().map_or(1, Vec::len) as u64;
-    let events = (0..).flat_map(|round| listed.clone().unwrap_or_else(|| Event::round(round, &mut order)));
+    let events = (0..).flat_map(|round| listed.clone().unwrap_or_else(|| Event::round(round, shape, &mut order)));
     let events =
         events.filter(|event| listed.is_some() || !event.restarts_node_1() || setting("LIFETIME_MEMORY").is_none());
     for (number, event) in (1..).zip(events).take_while(|(number, _)| *number <= least || begun.elapsed() < duration) {
@@ -81,6 +85,9 @@ impl Life {
         let Life { programs, volume, snapshots } = self;
         let before = checks::checksums(volume)?;
         volume.may_set_aside = event.is_outage() || event.is_repair();
+        if volume.shape.is_coded() {
+            coding::resume(volume)?;
+        }
         programs.work_during(|load| {
             snapshots.take(volume, load, rng)?;
             snapshots.make_schedule_due(volume)?;
@@ -98,6 +105,9 @@ impl Life {
             volume.scrub().pass()?;
             volume.wait_healthy()?;
         }
+        if volume.shape.is_coded() {
+            coding::pause(volume)?;
+        }
         checks::redundancy(volume)?;
         snapshots.check(volume, programs)?;
         if event == Event::Restore {
@@ -107,6 +117,9 @@ impl Life {
             snapshots.check(volume, programs)?;
         }
         programs.check(volume)?;
+        if volume.shape.is_coded() {
+            coding::check_recovery(volume, programs, rng)?;
+        }
         let after = checks::checksums(volume)?;
         ensure!(event.may_renew_ledgers() || before.0 == after.0, "a brick has given up its checksums");
         ensure!(event.may_damage_data() || before.1 == after.1, "a node has found damage");

@@ -1,6 +1,7 @@
 //! Events in which a second fault comes before the first has healed. Each leaves one good copy of all synced data.
 
 use super::PATIENCE;
+use super::coding::damage_fragment;
 use super::events::{MORTAL_NODES, choose_disk, detail, kill_disk, outage, power_loss, replace_brick, reset_brick};
 use super::programs::Load;
 use super::rot::{Block, has_archive};
@@ -51,6 +52,9 @@ fn hide_rot(volume: &Volume, rng: &mut StdRng) -> anyhow::Result<(Rc<Disk>, Bloc
     let disk = choose_disk(volume, rng, has_archive)?;
     let block = Block::choose(&disk, rng)?;
     block.damage(&disk)?;
+    if volume.shape.is_coded() {
+        damage_fragment(&disk, rng)?;
+    }
     Ok((disk, block))
 }
 

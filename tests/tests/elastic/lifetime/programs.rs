@@ -2,7 +2,8 @@
 //! never changes, so all snapshots share its blocks.
 
 use super::PATIENCE;
-use super::files::{Change, Model};
+use super::files::{Change, LARGE_RECORDS, Model};
+use super::shape::Shape;
 use super::volume::Volume;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::eventually::eventually;
@@ -24,6 +25,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 pub const ARCHIVE: &str = "archive";
+/// The names of the archive's large files begin with this.
+pub const FILM: &str = "film";
 const TREES: [&str; 2] = ["work/tree-0", "work/tree-1"];
 const DATABASE: &str = "database";
 const QUOTAS: [&str; 5] = [ARCHIVE, DATABASE, "work", TREES[0], TREES[1]];
@@ -48,6 +51,7 @@ pub struct Contents {
 /// What the operator shares with the running programs.
 pub struct Load<'a> {
     mounts: &'a [Mount],
+    shape: Shape,
     steps: [AtomicUsize; 3],
     is_over: AtomicBool,
     may_lack_space: AtomicBool,
@@ -113,11 +117,14 @@ impl Load<'_> {
         let root = self.mounts[number].path().join(TREES[number]);
         self.repeat(number, || {
             let last = states.len() - 1;
-            let (change, may_fail) = (states[last].choose_change(&mut rng), self.may_lack_space.load(SeqCst));
+            let (change, may_fail) =
+                (states[last].choose_change(self.shape, &mut rng), self.may_lack_space.load(SeqCst));
             states.push(states[last].after(&change));
             // Every child process closes a copy of the descriptor, and could take the error of a buffered write.
             match change.perform(&root, if may_fail { libc::O_DSYNC } else { 0 }) {
-                Err(error) if may_fail && change.may_need_space() && error.kind() == ErrorKind::StorageFull => {
+                Err(error)
+                    if may_fail && change.may_need_space(self.shape) && error.kind() == ErrorKind::StorageFull =>
+                {
                     states[last + 1] = states[last].clone();
                     Ok(())
                 }
@@ -166,6 +173,7 @@ fn nameless_files(dir: &Path) -> String {
 
 pub struct Programs {
     mounts: Vec<Mount>,
+    shape: Shape,
     dir: PathBuf,
     rng: StdRng,
     archive: Model,
@@ -178,16 +186,20 @@ pub struct Programs {
 impl Programs {
     pub fn start(volume: &Volume, rng: StdRng) -> anyhow::Result<Programs> {
         let (mounts, archive, trees, transactions, done) = Default::default();
-        let mut programs = Programs { mounts, dir: volume.site.dir.clone(), rng, archive, trees, transactions, done };
+        let (shape, dir) = (volume.shape, volume.site.dir.clone());
+        let mut programs = Programs { mounts, shape, dir, rng, archive, trees, transactions, done };
         programs.continue_from(Contents::default());
         programs.mount(volume)?;
         let root = programs.mounts[0].path().to_owned();
+        let limit = format!("{}MiB", shape.quota_mib());
         for name in QUOTAS {
             fs::create_dir(root.join(name))?;
-            volume.run("volume quota", &["set", &format!("/{name}"), "--bytes", "16MiB", "--inodes", "1000"])?;
+            volume.run("volume quota", &["set", &format!("/{name}"), "--bytes", &limit, "--inodes", "1000"])?;
         }
-        for number in 0..16 {
-            let change = Change::Replace(number.to_string().into(), (0..64).map(|_| programs.rng.random()).collect());
+        let small = (0..16).map(|number| (number.to_string(), 64));
+        let large = (0..4).filter(|_| shape.is_coded()).map(|number| (format!("{FILM}-{number}"), LARGE_RECORDS.end));
+        for (name, records) in small.chain(large) {
+            let change = Change::Replace(name.into(), (0..records).map(|_| programs.rng.random()).collect());
             change.perform(&root.join(ARCHIVE), 0)?;
             programs.archive = programs.archive.after(&change);
         }
@@ -217,9 +229,9 @@ impl Programs {
     }
 
     pub fn work_during(&mut self, operator: impl FnOnce(&Load<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let Programs { mounts, dir, rng, trees: [first, second], transactions, done, .. } = self;
+        let Programs { mounts, shape, dir, rng, trees: [first, second], transactions, done, .. } = self;
         let (steps, is_over, may_lack_space, has_lost_power, running) = Default::default();
-        let load = Load { mounts, steps, is_over, may_lack_space, has_lost_power, running };
+        let load = Load { mounts, shape: *shape, steps, is_over, may_lack_space, has_lost_power, running };
         let (first_rng, second_rng) = (StdRng::from_rng(rng), StdRng::from_rng(rng));
         thread::scope(|scope| {
             let threads = [
@@ -288,7 +300,8 @@ impl Programs {
                 .with_context(|| nameless_files(&self.dir))?;
         }
         let path = root.join("work/too-large");
-        let refused = rustix::fs::fallocate(fs::File::create(&path)?, rustix::fs::FallocateFlags::empty(), 0, 20 << 20);
+        let size = (self.shape.quota_mib() + 4) << 20;
+        let refused = rustix::fs::fallocate(fs::File::create(&path)?, rustix::fs::FallocateFlags::empty(), 0, size);
         ensure!(refused == Err(rustix::io::Errno::DQUOT), "exceeding a quota gives {refused:?}");
         Ok(fs::remove_file(path)?)
     }

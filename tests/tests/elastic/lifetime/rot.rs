@@ -2,7 +2,7 @@
 
 use super::checks::drop_cached_archive;
 use super::events::detail;
-use super::programs::ARCHIVE;
+use super::programs::{ARCHIVE, FILM};
 use super::volume::Disk;
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
@@ -10,14 +10,20 @@ use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom as _;
 use rustix::fs::{SeekFrom, seek};
-use std::fs::{self, File};
+use std::fs::{self, DirEntry, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 pub const BLOCK_BYTES: usize = 4_096;
 
+/// The files of the archive on a disk that are too small to be coded.
+fn plain_files(disk: &Disk) -> Vec<DirEntry> {
+    let files = fs::read_dir(disk.path().join(ARCHIVE)).into_iter().flatten().flatten();
+    files.filter(|file| !file.file_name().to_string_lossy().starts_with(FILM)).collect()
+}
+
 pub fn has_archive(disk: &Disk) -> bool {
-    fs::read_dir(disk.path().join(ARCHIVE)).is_ok_and(|files| files.count() > 0)
+    !plain_files(disk).is_empty()
 }
 
 fn open_device(disk: &Disk) -> anyhow::Result<File> {
@@ -36,7 +42,7 @@ pub struct Block {
 
 impl Block {
     pub fn choose(disk: &Disk, rng: &mut StdRng) -> anyhow::Result<Block> {
-        let file = fs::read_dir(disk.path().join(ARCHIVE))?.choose(rng).context("no file")??;
+        let file = plain_files(disk).into_iter().choose(rng).context("no file")?;
         let content = fs::read(file.path()).at(file.path())?;
         let offset = (0..content.len()).step_by(BLOCK_BYTES).choose(rng).context("no block")?;
         Ok(Block { path: Path::new(ARCHIVE).join(file.file_name()), content, offset })

@@ -15,10 +15,10 @@ use rand::seq::IteratorRandom as _;
 use serde_json::Value;
 use std::rc::Rc;
 
-/// A new disk on the old one's node or on the third one.
+/// A new disk on a node that has no other replica of the old one's set.
 fn new_disk(volume: &mut Volume, old: &Rc<Disk>, rng: &mut StdRng) -> anyhow::Result<Rc<Disk>> {
-    let (kind, partner) = (KINDS[rng.random_range(0..2)], volume.partner_of(old)?.node);
-    let node = (1..=3).filter(|node| *node != partner).choose(rng).context("no node")?;
+    let kind = KINDS[rng.random_range(0..2)];
+    let node = volume.nodes_for(old)?.into_iter().choose(rng).context("no node")?;
     let brick = volume.new_disk(node, kind, None)?;
     detail(&format!("new disk {brick} on {kind:?}"));
     volume.disk_of(brick.split_once(':').context("no path")?.1)

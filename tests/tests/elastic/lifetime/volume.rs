@@ -1,7 +1,9 @@
-//! Three nodes and a volume of two replicas. Every brick has a disk of its own, and a new set has one XFS and one btrfs.
+//! Three nodes and a volume. Every brick has a disk of its own, and a new set has both XFS and btrfs.
 
 use super::PATIENCE;
+use super::coding::GEOMETRY;
 use super::events::detail;
+use super::shape::Shape;
 use anyhow::{Context as _, ensure};
 use brickfs_cluster::state::VolumeState;
 use brickfs_common::ids::SetId;
@@ -31,6 +33,10 @@ fn poll<T>(what: &str, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Resul
     eventually_ok(what, PATIENCE, || attempt().inspect_err(|_| std::thread::sleep(POLL_PAUSE)))
 }
 
+pub fn words(texts: &[String]) -> Vec<&str> {
+    texts.iter().map(String::as_str).collect()
+}
+
 /// A disk and its brick.
 pub struct Disk {
     pub fs: LoopFs,
@@ -51,6 +57,7 @@ impl Disk {
 /// Commands go to node 1.
 pub struct Volume {
     pub site: Site,
+    pub shape: Shape,
     /// Whether the current event is a reason for a heal to set files aside.
     pub may_set_aside: bool,
     clients: Vec<Machine>,
@@ -62,7 +69,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    pub fn start(case: &Case) -> anyhow::Result<Volume> {
+    pub fn start(case: &Case, shape: Shape) -> anyhow::Result<Volume> {
         let dir = case.in_memory()?;
         let (mut nodes, mut system_disks) = (Nodes::none(&dir)?, Vec::new());
         for node in 1..=3 {
@@ -78,6 +85,7 @@ impl Volume {
         let clients = vec![site.add(1, "client-0", &[])?, site.add(1, "client-1", &[])?];
         let mut volume = Volume {
             site,
+            shape,
             may_set_aside: false,
             clients,
             system_disks,
@@ -85,10 +93,16 @@ impl Volume {
             disks_made: 0,
             sets_made: 0,
         };
-        let [[a, b], [c, d]] = [volume.new_set()?, volume.new_set()?];
-        volume.run("volume create", &["--replica=2", &a, &b, &c, &d])?;
+        let mut args = vec![format!("--replica={}", shape.replicas())];
+        while volume.sets_made < 2 {
+            args.extend(volume.new_group()?);
+        }
+        volume.run("volume create", &words(&args))?;
         volume.run("volume start", &[])?;
         volume.run("volume set", &["rebalance-throttle", "aggressive"])?;
+        if shape.is_coded() {
+            volume.run("volume set", &["coding", GEOMETRY])?;
+        }
         volume.scrub().wait_covered()?;
         Ok(volume)
     }
@@ -201,10 +215,26 @@ impl Volume {
         Ok(sets)
     }
 
-    /// The other disk of a set.
-    pub fn partner_of(&self, disk: &Rc<Disk>) -> anyhow::Result<Rc<Disk>> {
+    /// The disks of each group of sets that has not been removed.
+    pub fn groups(&self) -> anyhow::Result<Vec<Vec<Rc<Disk>>>> {
+        let sets = Vec::from_iter(self.sets()?.into_values());
+        Ok(sets.chunks(self.shape.sets_per_group()).map(<[_]>::concat).collect())
+    }
+
+    /// The other disks of a set.
+    fn partners_of(&self, disk: &Rc<Disk>) -> anyhow::Result<Vec<Rc<Disk>>> {
         let set = self.sets()?.into_values().find(|set| set.iter().any(|other| Rc::ptr_eq(other, disk)));
-        set.into_iter().flatten().find(|other| !Rc::ptr_eq(other, disk)).context("the disk has no partner")
+        Ok(set.into_iter().flatten().filter(|other| !Rc::ptr_eq(other, disk)).collect())
+    }
+
+    pub fn partner_of(&self, disk: &Rc<Disk>) -> anyhow::Result<Rc<Disk>> {
+        self.partners_of(disk)?.into_iter().next().context("the disk has no partner")
+    }
+
+    /// The nodes that could hold a replacement of a disk, which include its own.
+    pub fn nodes_for(&self, disk: &Rc<Disk>) -> anyhow::Result<Vec<usize>> {
+        let partners = self.partners_of(disk)?;
+        Ok((1..=3).filter(|node| partners.iter().all(|partner| partner.node != *node)).collect())
     }
 
     pub fn mount_disks_again(&self, node: usize) -> anyhow::Result<()> {
@@ -221,12 +251,12 @@ impl Volume {
         Ok(disk.brick())
     }
 
-    /// The bricks for another set. The first, which leads it, is on XFS and on btrfs in turn.
-    pub fn new_set(&mut self) -> anyhow::Result<[String; 2]> {
-        let set = self.sets_made;
-        self.sets_made += 1;
-        let mut brick = |number: usize| self.new_disk(number % 3 + 1, KINDS[number % 2], None);
-        Ok([brick(set)?, brick(set + 1)?])
+    /// The bricks for another group of sets. The first of each set, which leads it, is on XFS and on btrfs in turn.
+    pub fn new_group(&mut self) -> anyhow::Result<Vec<String>> {
+        let (sets, replicas) = (self.sets_made..self.sets_made + self.shape.sets_per_group(), self.shape.replicas());
+        self.sets_made = sets.end;
+        let numbers = sets.flat_map(|set| set..set + replicas);
+        numbers.map(|number| self.new_disk(number % 3 + 1, KINDS[number % 2], None)).collect()
     }
 
     /// Takes out a disk, on which `brickd` must not keep anything open.
