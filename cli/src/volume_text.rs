@@ -118,7 +118,9 @@ fn describe_coding(CodingStatus { code, on, coded_bytes, waiting_bytes, failures
                 "Erasure code {code}: coded: {coded}; waiting: {waiting}; further bricks that may fail: {failures_left}\n"
             )
         }
-        false => format!("Erasure code {code} is off: still coded: {coded}\n"),
+        false => {
+            format!("Erasure code {code} is off: still coded: {coded}; further bricks that may fail: {failures_left}\n")
+        }
     }
 }
 

@@ -8,11 +8,12 @@ use crate::snapshot::healing::is_working;
 use crate::state::VolumeState;
 use brickfs_common::cluster::map::{Incoming, MemberMap, SetMap};
 use brickfs_common::coding::Geometry;
-use brickfs_common::health::{Cause, Fault};
+use brickfs_common::health::{BrickStatus, Cause, Fault};
 use brickfs_common::ids::{BrickId, NodeId, SetId};
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::scrub::Statuses;
 use brickfs_common::scrub::damage::Mark;
+use brickfs_common::size_text::size;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -133,7 +134,26 @@ impl<'a> Group<'a> {
             let message = format!("some coded data in {name} has too few good fragments, so reading it gives EIO");
             faults.push(Fault::new(Cause::FragmentsLost, message));
         }
+        if let lacking @ 1.. = self.lacking_bytes(observed) {
+            let message =
+                format!("coding is off, but a brick of {name} lacks {} to hold its data plain", size(lacking));
+            faults.push(Fault::new(Cause::CannotThaw, message));
+        }
         faults
+    }
+
+    /// After `coding off`, the most space that a brick lacks for the data that is still coded. The fragments of snapshots are
+    /// never thawed, so with snapshots this is unknown, and only the failing job reports a full brick.
+    fn lacking_bytes(self, observed: &ObservedVolume) -> u64 {
+        if self.volume.coding.is_some_and(|it| it.is_on) || !self.volume.snapshots.all.is_empty() {
+            return 0;
+        }
+        let lacking = |status: &BrickStatus| {
+            let fragments = status.coding.fragment_bytes.unwrap_or(0);
+            let plain = fragments.saturating_mul(self.geometry.data().into()) / self.sets.len() as u64;
+            plain.saturating_sub(fragments).saturating_sub(status.free_bytes.saturating_sub(status.reserve_bytes))
+        };
+        self.members().filter_map(|member| observed.bricks.get(&member.brick)).map(lacking).max().unwrap_or(0)
     }
 }
 

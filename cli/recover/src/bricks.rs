@@ -115,7 +115,7 @@ pub fn explain_choice(bricks: &[Brick], report: &mut Report<'_>) {
             report.doubt(&best.path, "it was not in sync, so files may be missing, stale or only partly healed");
         } else if absent > 0 && !best.has("log/alone") {
             report.note(format_args!(
-                "warning: set {set} may be stale: it lacks any changes that its other replicas ({absent} not given) made later"
+                "set {set} may be stale: it lacks any changes that its other replicas ({absent} not given) made later"
             ));
         }
         if !best.is_closed() {

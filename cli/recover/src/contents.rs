@@ -34,6 +34,8 @@ pub struct Copied {
     pub damaged: u64,
     /// The coded data that has too few good fragments.
     pub undecodable: u64,
+    /// So many more bricks would be needed for the segment of which the given ones have the fewest fragments.
+    pub lacking_bricks: usize,
     /// The offset of the first byte of either kind.
     pub first_loss: Option<u64>,
     /// The data that a crash has left without a matching checksum.
@@ -206,6 +208,9 @@ impl<'a> Copier<'a> {
                 // One lost row must not cost its neighbours.
                 Err(_) if rows.len() > 1 => batches.extend(rows.map(|row| row..row + 1)),
                 Err(_) => {
+                    let given = BTreeSet::from_iter(indexes.values().filter(|index| **index != u8::MAX)).len();
+                    let lacking = usize::from(geometry.data()).saturating_sub(given);
+                    self.copied.lacking_bricks = self.copied.lacking_bricks.max(lacking);
                     self.copied.undecodable += length;
                     self.note_loss(bytes.start);
                 }

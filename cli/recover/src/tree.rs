@@ -304,8 +304,12 @@ impl<'a> Recovery<'a> {
         }
         let copied = copied?;
         if let Some(first) = copied.first_loss {
+            let advice = match copied.lacking_bricks {
+                0 => String::new(),
+                count => format!("; give at least {count} more of its group's bricks"),
+            };
             bail!(
-                "{} bytes have too few good fragments and {} are damaged, from offset {first} on; {} has zeros in their place",
+                "{} bytes have too few good fragments and {} are damaged, from offset {first} on; {} has zeros in their place{advice}",
                 copied.undecodable,
                 copied.damaged,
                 partial.display()

@@ -13,6 +13,8 @@ use crate::{Outcome, discovery};
 use anyhow::{Context as _, bail};
 use brickfs_admin::{Door, call, unexpected};
 use brickfs_cluster::admin::{AdminCall, AdminResult, OptionValue, VolumeInfo, VolumeStatus};
+use brickfs_cluster::command::coding::CODING;
+use brickfs_common::health::Cause;
 
 /// Runs a command of the group.
 pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> {
@@ -51,10 +53,11 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::Quota(order) => return super::quota::run(global, &door, order),
         VolumeCommand::Scrub(order) => return super::scrub::run(global, &door, order),
         VolumeCommand::Set { name, key, value } => {
-            let (name, key, value) = (name.clone(), key.clone(), value.clone());
-            let text = format!("Option '{key}' of volume '{name}' is set.");
-            ask(AdminCall::VolumeSet { name, key, value })?;
-            print_done(global, &text)?;
+            ask(AdminCall::VolumeSet { name: name.clone(), key: key.clone(), value: value.clone() })?;
+            if key == CODING {
+                warn_if_too_full_to_thaw(&door, name);
+            }
+            print_done(global, &format!("Option '{key}' of volume '{name}' is set."))?;
         }
         VolumeCommand::Get { name, key } => {
             options(global, ask(AdminCall::VolumeGet { name: name.clone(), key: key.clone() })?)?;
@@ -183,6 +186,14 @@ fn volumes_of(result: AdminResult) -> anyhow::Result<Vec<VolumeInfo>> {
     match result {
         AdminResult::Volumes(volumes) => Ok(volumes),
         other => Err(unexpected(&other)),
+    }
+}
+
+/// The option is set in any case, and the status goes on showing the problem.
+fn warn_if_too_full_to_thaw(door: &Door, name: &str) {
+    let status = call(door, &AdminCall::VolumeStatus { name: name.to_owned() }).and_then(status_of);
+    for problem in status.iter().flat_map(|it| &it.problems).filter(|it| it.cause == Cause::CannotThaw) {
+        eprintln!("brickctl: warning: {}: {}", problem.message, problem.fix);
     }
 }
 

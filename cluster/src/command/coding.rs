@@ -8,10 +8,12 @@
 //! the position of the old one. That also holds after `coding off`, because the cluster state does not know when the last row
 //! has been thawed.
 
+use super::snapshot::SnapshotAction;
 use super::snapshot_restore::is_changing;
 use super::volume::{by_id_mut, follow_options, volume_mut};
 use super::{Command, CreateVolume, Refusal, ResizeAction};
 use crate::coding::{Group, delays_join};
+use crate::snapshot::drained::count_snapshots;
 use crate::state::{ClusterState, VolumeState};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::coding::{Coding, Geometry};
@@ -81,6 +83,11 @@ pub enum CodingRefusal {
     HasReadCheck(String),
     #[error("volume '{0}' is erasure-coded, so bricks can only be removed in whole groups: also give {1}")]
     RestOfGroup(String, String),
+    #[error(
+        "the snapshots of volume '{0}' find their erasure-coded data by this brick's place in its group: delete the snapshots \
+         that it serves, and it is then dropped automatically"
+    )]
+    PlaceOfDrained(String),
     #[error("the new brick does not have all its fragments yet")]
     AwaitsFragments,
     #[error("the brick has left its set, or has got another disk")]
@@ -112,12 +119,23 @@ pub(super) fn check_command(state: &ClusterState, command: &Command) -> Result<(
             }
             _ => Ok(()),
         },
+        Command::Snapshot { volume, action: SnapshotAction::DropBrick { brick }, .. } => {
+            coded(*volume).map_or(Ok(()), |volume| check_dropping(volume, *brick))
+        }
         Command::ChangeSet(it)
             if coded(it.set.volume).is_some_and(|volume| delays_join(volume, it.set.set, &it.change)) =>
         {
             Err(CodingRefusal::AwaitsFragments)
         }
         _ => Ok(()),
+    }
+}
+
+/// Without one of its members, a drained group would have no positions, and none of its fragments could be read.
+fn check_dropping(volume: &VolumeState, brick: BrickId) -> Result<(), CodingRefusal> {
+    match volume.drained_sets.iter().any(|set| set.member(brick).is_some() && count_snapshots(volume, set.id) > 0) {
+        true => Err(CodingRefusal::PlaceOfDrained(volume.map.name.clone())),
+        false => Ok(()),
     }
 }
 

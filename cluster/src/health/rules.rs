@@ -20,8 +20,13 @@ pub fn judge(observed: &Observed) -> Verdict {
     let mut sets = BTreeMap::new();
     for volume in &observed.volumes {
         let (map, mut reports) = (&volume.state.map, Vec::new());
-        problems
-            .extend(volume_faults(volume, observed.now_ms).into_iter().map(|fault| problem(fault, Some(&map.name))));
+        for fault in volume_faults(volume, observed.now_ms) {
+            let mut problem = problem(fault, Some(&map.name));
+            if problem.cause == Cause::DrainedBrickDown && volume.state.coding.is_some() {
+                problem.fix = "bring back its node and its disk, or delete the snapshots that it serves".to_owned();
+            }
+            problems.push(problem);
+        }
         problems.extend(healing::volume_fault(&volume.state).map(|fault| problem(fault, Some(&map.name))));
         let damage = crate::scrub::images::faults(&volume.state, &volume.bricks);
         problems.extend(damage.into_iter().map(|fault| problem(fault, Some(&map.name))));
@@ -128,6 +133,13 @@ impl SetView<'_> {
                     // Only replicas can be refilled.
                     problem.fix =
                         "mount or repair its disk; if the brick does not return, stop and start the volume".to_owned();
+                }
+                let is_needed = Group::of(&self.volume.state, self.set.id).is_some_and(|it| it.needs(member.brick));
+                if is_needed && matches!(problem.cause, Cause::NotServed | Cause::DiskFailed) {
+                    problem.fix =
+                        "repair its disk and mount it again, because its group needs its fragments; reset or \
+                                   replace it only if the disk is lost for good"
+                            .to_owned();
                 }
                 problems.push(problem);
             }

@@ -125,12 +125,19 @@ pub struct Damage {
     pub end: u64,
     /// No working replica has all of these bytes intact.
     pub unreadable: bool,
+    /// The range is an erasure-coded segment, of which only a part may be lost. `brick` is then the primary of the file's set.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub coded: bool,
 }
 
 impl Damage {
     /// The path, the range and what it means, without the brick.
     pub fn describe(&self) -> String {
-        let outlook = if self.unreadable { "no good replica" } else { "awaiting repair" };
+        let outlook = match self {
+            Damage { coded: true, .. } => "some of this segment has too few good fragments on the bricks of the group",
+            Damage { unreadable: true, .. } => "no good replica",
+            _ => "awaiting repair",
+        };
         format!("{} ({outlook})", self.describe_range())
     }
 
@@ -228,7 +235,15 @@ pub fn list_damage(volume: &VolumeState, statuses: &Statuses) -> Vec<Damage> {
 fn lost_segments(volume: &VolumeState, statuses: &Statuses) -> Vec<Damage> {
     let describe = |(set, Mark { gfid, start, end }): (SetId, Mark)| {
         let set = volume.map.sets.get(usize::from(set.0))?;
-        Some(Damage { brick: brick_name(set.member(set.primary)?), path: None, gfid, start, end, unreadable: true })
+        Some(Damage {
+            brick: brick_name(set.member(set.primary)?),
+            path: None,
+            gfid,
+            start,
+            end,
+            unreadable: true,
+            coded: true,
+        })
     };
     Group::all(volume).flat_map(|group| group.lost(statuses)).filter_map(describe).collect()
 }
@@ -246,6 +261,7 @@ fn list_ranges(volume: &VolumeState, statuses: &Statuses, ranges_of: fn(&BrickSt
                 start,
                 end,
                 unreadable: is_unreadable(*mark, set, statuses),
+                coded: false,
             });
         }
     }

@@ -121,16 +121,29 @@ pub fn for_restore(volume: &VolumeState) -> VolumeState {
     snapshot.map_or_else(|| volume.clone(), |snapshot| rejoined(volume, snapshot))
 }
 
+/// Whether fewer bricks of a drained set's group are available than its coded data needs.
+fn lacks_fragments(volume: &VolumeState, with_drained: &VolumeMap, set: SetId) -> bool {
+    volume.coding.is_some_and(|coding| {
+        let group = coding.geometry.group(with_drained, set).into_iter().flatten();
+        group.filter(|(set, member)| set.in_sync.contains(&member.brick)).count() < coding.geometry.data().into()
+    })
+}
+
 /// One fault for each drained brick that snapshots need, and that is unavailable or lacks images. Nothing heals it.
 pub(crate) fn faults(volume: &VolumeState) -> Vec<Fault> {
     let (all, mut faults) = (volume.with_drained(), Vec::new());
     for set in volume.drained_sets.iter().filter(|set| count_snapshots(volume, set.id) > 0) {
+        let consequence = if lacks_fragments(volume, &all.map, set.id) {
+            "; too few bricks of its group are left to read their erasure-coded files"
+        } else {
+            ""
+        };
         for member in &set.members {
             let brick = format!("the removed brick {}:{}", member.node_name, member.path);
             if !set.in_sync.contains(&member.brick) {
                 faults.push(Fault::new(
                     Cause::DrainedBrickDown,
-                    format!("{brick} holds images of snapshots, and is unavailable"),
+                    format!("{brick} holds images of snapshots, and is unavailable{consequence}"),
                 ));
             } else if let Some(snapshot) = healing::missing(&all, set.id, member).first() {
                 faults.push(Fault::new(

@@ -126,13 +126,15 @@ causes! {
         "keep the other bricks of its group running; the fragments are rebuilt automatically, as 'brickctl volume jobs \
          VOLUME' shows";
     LessRedundancy, "less-redundancy", Degraded,
-        "bring back or replace any absent brick, wait for heals and rebuilds, and stop no other brick of the group meanwhile";
+        "this ends with the problems of the group's bricks; stop or reset no other brick of the group until then";
     TooFewFragments, "too-few-fragments", Unavailable,
         "bring back the absent bricks of the group, and do not reset or replace them: their fragments are needed";
     FragmentsLost, "fragments-lost", Damaged,
         "bring back any replaced brick; otherwise restore or delete the files that 'brickctl volume scrub VOLUME status' \
          lists, and delete the snapshots that have them";
     CannotCode, "cannot-code", Degraded, "move the brick to XFS or btrfs with 'brickctl volume replace-brick'";
+    CannotThaw, "cannot-thaw", Degraded,
+        "set the option 'coding' to the volume's code again before the bricks are full, or delete files, or add bricks";
     CodingUnknown, "coding-unknown", Degraded,
         "the code is taken over from the bricks as soon as all of them are back; do not set the option 'coding' meanwhile";
     NoSpare, "no-spare", Degraded,

@@ -56,3 +56,17 @@ pub fn check_dispensable(volume: &VolumeState, set: &SetMap, member: &MemberMap,
     }
     Ok(())
 }
+
+/// Refuses to reset a working brick that its group needs. The brick would not count until others could confirm its fragments.
+pub fn check_resettable(volume: &VolumeState, set: &SetMap, member: &MemberMap, force: bool) -> anyhow::Result<()> {
+    check_dispensable(volume, set, member, force)?;
+    if !force && Group::of(volume, set.id).is_some_and(|it| it.needs(member.brick)) {
+        bail!(
+            "{} works, and its group has no other brick to spare: first bring back or reset the bricks that 'brickctl volume \
+             status {}' names",
+            brick_name(member),
+            volume.map.name
+        );
+    }
+    Ok(())
+}

@@ -207,7 +207,7 @@ pub(super) fn reset_brick(
     let command = Command::RenewBrick(at);
     refuse_if_misplaced(manager, &found, force)?;
     try_out(&state, &command)?;
-    coded_bricks::check_dispensable(found.volume, found.set, found.member, force)?;
+    coded_bricks::check_resettable(found.volume, found.set, found.member, force)?;
     if !manager.volume(name)?.started {
         bail!("volume '{name}' is stopped, so its other replicas cannot be checked: start it first");
     }

@@ -111,7 +111,7 @@ pub async fn read(volume: Volume, object: ObjectRef, range: Range<u64>) -> Resul
         let before = std::mem::replace(&mut view, View::take(&volume, object, &range)?);
         // Otherwise the fragments may have been collected, because the file no longer needs them.
         if error == UNRESTORABLE && before.parts == view.parts {
-            tracing::error!(gfid = %object.gfid, ?range, "coded data is lost: too few of its fragments are intact");
+            tracing::error!(gfid = %object.gfid, ?range, "coded data cannot be read: too few of its fragments are intact and on working disks");
             return Err(error.into());
         }
     }

@@ -228,6 +228,14 @@ fn one_copy_fills_nine_tenths_of_the_free_space_long_before_its_data_is_idle() {
         ensure!(is_errno(&more, Errno::NOSPC), "{more:?}");
         drop(file);
         must_equal(&fs::read(&path).at(&path)?[..copy.len()], copy)?;
-        mount.unmount()
+        mount.unmount()?;
+
+        let warning = volume.run("volume set", &["coding", "off"])?.stderr;
+        ensure!(warning.contains("to hold its data plain"), "{warning}");
+        ensure!(
+            volume.json("volume status", &[])?["problems"].to_string().contains("cannot-thaw"),
+            "no problem is shown"
+        );
+        Ok(())
     });
 }

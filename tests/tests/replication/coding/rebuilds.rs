@@ -101,6 +101,11 @@ fn a_reset_brick_of_three_nodes_is_rebuilt_and_sparse_files_stay_sparse() {
         [1, 4].into_iter().try_for_each(|brick| fs::remove_dir_all(path_of(&volume.bricks[brick])))?;
         volume.nodes.start(2)?;
         volume.wait_problem("not-served", 0)?;
+        volume.wait("the empty bricks have left their sets", |status| {
+            [0, 1].iter().all(|set| !status["sets"][set]["out"][0].is_null())
+        })?;
+        let line = volume.run("volume reset-brick", &[&volume.bricks[5]])?.refused(1)?;
+        ensure!(line.contains("its group has no other brick to spare"), "{line}");
         [1, 4]
             .into_iter()
             .try_for_each(|brick| volume.run("volume reset-brick", &[&volume.bricks[brick]])?.ok().map(drop))?;
@@ -133,6 +138,8 @@ fn a_scrub_restores_what_it_can_and_names_the_files_that_are_lost() {
             Ok(status["damage"][0]["path"].as_str().with_context(|| format!("{status:#}"))?.to_owned())
         })?;
         volume.wait_problem("fragments-lost", 0)?;
+        let text = volume.run("volume scrub", &["status"])?.stdout;
+        ensure!(text.contains("too few good fragments") && !text.contains("no good replica"), "{text}");
 
         let at = files.names.iter().position(|name| lost == format!("/{name}")).with_context(|| lost.clone())?;
         let (mount, _) = (volume.mount("m")?, files.data.remove(at));
@@ -158,6 +165,10 @@ fn a_brick_whose_fragments_the_others_need_is_not_given_up_and_completes_their_r
             volume.nodes.start(brick + 1)?;
         }
         volume.wait_problem("too-few-fragments", 0)?;
+        volume.wait("the advice is to keep the disks", |status| {
+            let mut problems = status["problems"].as_array().into_iter().flatten();
+            problems.any(|it| it["cause"] == "not-served" && it["fix"].to_string().contains("needs its fragments"))
+        })?;
         for brick in [1, 2] {
             // The cluster cannot know that these two are the ones that are lost.
             let ran = volume.run("volume replace-brick", &[&volume.bricks[brick], &new[brick - 1], "--force"])?;

@@ -155,6 +155,7 @@ fn damage_is_repaired_from_other_bricks_or_reported() {
         let (to, ran) = recover(case, &bricks[..2], &[], 1)?;
         must_say(&ran, "4096 are damaged, from offset 4096 on")?;
         must_say(&ran, "Not restored:       2")?;
+        must_say(&recover(case, &bricks[2..], &[], 1)?.1, "give at least 1 more of its group's bricks")?;
         ensure!(!to.join("coded").exists() && !to.join("rotten").exists(), "a partial file has its name");
         let is_partial = |path: &PathBuf| path.to_string_lossy().contains("/coded.incomplete-");
         let partial = fs::read_dir(&to)?.flatten().map(|it| it.path()).find(is_partial).context("nothing was kept")?;
@@ -220,10 +221,10 @@ fn the_most_recent_replica_is_read_and_a_stale_one_lends_only_verified_data() {
         let (to, ran) = recover(case, &bricks, &[], 0)?;
         must_hold(&to.join("changed"), &new)?;
         must_say(&ran, &format!("{} is older", bricks[0].display()))?;
-        ensure!(!to.join("deleted").exists() && !ran.stderr.contains("warning"), "{}", ran.stderr);
+        ensure!(!to.join("deleted").exists() && !ran.stderr.contains("stale"), "{}", ran.stderr);
         let (to, ran) = recover(case, &bricks[..1], &[], 0)?;
         must_hold(&to.join("changed"), &old)?;
-        must_say(&ran, "warning: set 0 may be stale")?;
+        must_say(&ran, "set 0 may be stale")?;
 
         ["changed", "same"].iter().try_for_each(|name| spoil(&bricks[1].join(name), 0))?;
         let (to, ran) = recover(case, &bricks[..2], &[], 1)?;

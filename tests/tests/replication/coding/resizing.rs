@@ -1,11 +1,12 @@
 //! Groups that are added to a dispersed volume and removed from it.
 
-use super::dispersed::{Dispersed, VOLUME};
+use super::dispersed::{Dispersed, VOLUME, path_of};
 use super::volume::{MIB, WITHIN};
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::MOUNT;
+use serde_json::Value;
 
 /// gluster/glusterfs 879
 #[test]
@@ -34,9 +35,17 @@ fn all_contents_stay_visible_while_a_group_is_added_and_another_is_removed() {
         volume.wait_coded(6 * 2 * MIB, &files.names)?;
 
         volume.nodes.kill(3)?;
+        let line = volume.run("snapshot drop-brick", &[old[2]])?.refused(1)?;
+        ensure!(line.contains("delete the snapshots that it serves"), "{line}");
         volume.check(&files)?;
         let snapshot = volume.mount_source(&format!("{VOLUME}@before"), "snapshot")?;
         files.check(snapshot.path())?;
-        snapshot.unmount()
+        snapshot.unmount()?;
+
+        let is_unreadable = |status: &Value| status["problems"].to_string().contains("too few bricks of its group");
+        ensure!(!is_unreadable(&volume.json("volume status", &[])?), "the snapshot counts as unreadable");
+        let third = path_of(old[0]);
+        std::fs::rename(third, third.with_extension("gone"))?;
+        volume.wait("the snapshot counts as unreadable", is_unreadable)
     });
 }
