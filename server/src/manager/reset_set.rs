@@ -1,6 +1,6 @@
 //! An operator's last resort: what one brick of a set has is the set's, the others start again empty (PROTOCOL 23).
 
-use crate::manager::brick_path::parse_brick;
+use crate::manager::brick_path::{BrickPath, parse_brick};
 use crate::manager::node::now_ms;
 use crate::manager::{CommandId, Manager, former_bricks};
 use anyhow::{Context as _, anyhow, bail};
@@ -9,12 +9,17 @@ use brickfs_cluster::spares::brick_name;
 use brickfs_cluster::spares::former::Role;
 use brickfs_cluster::state::{ClusterState, VolumeState};
 use brickfs_common::cluster::map::SetMap;
+use brickfs_common::health::misplaced::Misplaced;
+use brickfs_common::health::{BrickStatus, Cause};
 use brickfs_common::ids::NodeId;
 use brickfs_common::membership::replica_count::good_members;
 use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_common::volume_spec::shorten;
 use std::collections::BTreeSet;
+
+/// Each error about a path that does not hold its brick has one of these.
+const ABSENT_DISK: [&str; 2] = ["is its disk mounted?", "only if a new disk is mounted there"];
 
 /// What was asked for.
 #[derive(Debug)]
@@ -45,6 +50,7 @@ pub(super) fn run(manager: &Manager, id: CommandId, order: &ResetOrder<'_>) -> a
     if let Some(former) = state.volumes.get(order.volume).and_then(|volume| former_bricks::find_former(volume, &from)) {
         former_bricks::check_former(manager, former).with_context(|| format!("the set cannot continue from {from}"))?;
     }
+    check_source_disk(manager, find_volume(&state, order)?, &from)?;
     // A command that is refused must change nothing.
     if !holds.is_empty() {
         apply(planned, &command).map_err(|refusal| anyhow!(with_names(&state, refusal.to_string())))?;
@@ -54,6 +60,25 @@ pub(super) fn run(manager: &Manager, id: CommandId, order: &ResetOrder<'_>) -> a
         let line = format!("{error:#}");
         anyhow!(with_names(&state, line))
     })
+}
+
+/// Refuses a source whose disk is absent, blank, failed or another brick's. The other bricks would be emptied for nothing.
+fn check_source_disk(manager: &Manager, volume: &VolumeState, from: &BrickPath) -> anyhow::Result<()> {
+    let Some(member) = volume.members().find(|it| it.node_name == from.node && it.path == from.path) else {
+        return Ok(());
+    };
+    let status = manager.statuses(volume)?.0.into_iter().find(|status| status.brick == member.brick);
+    let Some(BrickStatus { error: Some(error), cause, .. }) = status else { return Ok(()) };
+    // A brick that is only stale has an error too, and choosing such a brick is the purpose of the command.
+    let is_absent = ABSENT_DISK.iter().any(|words| error.contains(words)) || Misplaced::parse(&error).is_some();
+    if is_absent || cause == Some(Cause::DiskFailed) {
+        bail!(
+            "{from} cannot be read, and the other bricks would be emptied: mount its disk, or choose another brick; see \
+             'brickctl volume status {}'",
+            volume.map.name
+        );
+    }
+    Ok(())
 }
 
 /// The commands that declare the remaining in-sync bricks lost if none of their nodes answers, each with the state after it.

@@ -332,6 +332,18 @@ fn a_set_whose_last_member_is_lost_waits_and_an_operator_gives_it_up() {
         })?;
         let refused = reset(&sets, &["--accept-loss"])?.refused(1)?;
         ensure!(refused.contains("does not answer"), "{refused}");
+        let path = std::path::Path::new(from.split_once(':').map_or("", |(_, path)| path));
+        std::fs::rename(path, path.with_extension("unmounted")).and_then(|()| std::fs::create_dir(path))?;
+        sets.nodes.start(on[1])?;
+        eventually_ok("the blank disk is reported", SEEN_WITHIN, || {
+            let status = sets.nodes.brickctl(leader, &["volume", "status", VOLUME])?.stdout;
+            ensure!(status.contains("is its disk mounted?"), "{status}");
+            Ok(())
+        })?;
+        let refused = reset(&sets, &["--accept-loss"])?.refused(1)?;
+        ensure!(refused.contains("cannot be read, and the other bricks would be emptied"), "{refused}");
+        sets.nodes.kill(on[1])?;
+        std::fs::rename(path.with_extension("unmounted"), path)?;
         sets.nodes.start(on[1])?;
         stays(|| {
             let set = sets.sets(leader)?.remove(0);
