@@ -6,6 +6,7 @@ use crate::disk::content::Corruption::FlippedByte;
 use crate::oracle::coding::{coded_rows, fragments_on, unrest};
 use crate::workload::coded::model::pattern;
 use brickfs_common::attr::SetAttr;
+use brickfs_common::coding::Geometry;
 use brickfs_common::fop::Answer;
 use brickfs_replication::key::Key;
 use brickfs_replication::message::{Message, ToMember};
@@ -296,4 +297,30 @@ fn a_file_whose_attribute_names_leave_no_room_for_a_map_is_not_coded() {
         stage.run(set_attribute(object, 0, room));
         stage.until(|| coded_rows(&stage.cluster, object).len() == ROWS);
     });
+}
+
+#[test]
+fn a_write_to_a_full_set_waits_for_a_coder_that_is_about_to_start() {
+    // Coding frees space only if a fragment is larger than a page.
+    let geometry = Geometry::new(4, 2).and_then(|it| it.with_sizes(4096, 4)).unwrap();
+    let segment = geometry.segment_bytes() as usize;
+    for delay_ms in (0..2_400).step_by(300) {
+        let mut scenario = coded_volume("4+2");
+        scenario.coding.iter_mut().for_each(|plan| plan.geometry = geometry);
+        play(scenario, |stage| {
+            stage.command(crate::manager::option("coding-idle", "1h"));
+            let file = Sample::plain(stage).file;
+            let write_segment = |number: usize| {
+                stage.run(write_sync(file, (number * segment) as u64, &pattern(number as _, segment)));
+            };
+            (0..3).for_each(write_segment);
+            // The old coder ends when it learns of this, and the next one has not seen the file.
+            stage.command(crate::manager::option("coding-idle", "2h"));
+            stage.sleep(delay_ms);
+            (0..3).for_each(|node| stage.fill_disk(node, 0, Some(RESERVE_BYTES + 2 * ROW as u64)));
+            write_segment(3);
+            fill_set(stage, None);
+            stage.command(crate::manager::option("coding-idle", "100ms"));
+        });
+    }
 }

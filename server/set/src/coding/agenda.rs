@@ -16,6 +16,8 @@ pub const CODED_BYTES_MIN: Limit<u64> = Limit { real: 1 << 20, small: 1 };
 const QUIET: Duration = Duration::from_millis(100);
 /// Writers wait for a coder that keeps failing for no longer than this.
 const STALL_MAX: Duration = Duration::from_secs(10);
+/// A new coder gets this long to find the plain data that its predecessor has left.
+const FIRST_WALK_MAX: Duration = Duration::from_secs(2);
 
 /// A file, and the number of a segment in it.
 pub type SegmentRef = (Gfid, u32);
@@ -74,6 +76,8 @@ pub struct Agenda {
     last_urgent: Option<SegmentRef>,
     /// Since when all attempts have failed.
     stalled_since: Option<Instant>,
+    /// When the coder's first walk began, until its end.
+    first_walk: Option<Instant>,
     garbage: BTreeSet<Gfid>,
     has_dropped_segments: bool,
     has_dropped_garbage: bool,
@@ -168,6 +172,16 @@ impl Agenda {
         let sizes = self.large.iter().filter_map(|segment| Some(self.changed.get(segment)?.bytes));
         let mut sums = sizes.scan(0, |sum, size| Some(*sum + size).inspect(|next| *sum = *next));
         self.stalled_since.is_none_or(|since| now < since + STALL_MAX) && sums.any(|sum| sum >= bytes)
+    }
+
+    /// Notes the start of the coder's first walk, or with `None` its end.
+    pub fn note_first_walk(&mut self, began: Option<Instant>) {
+        self.first_walk = began;
+    }
+
+    /// Whether the coder has only just started, and may not know all the data that it can free.
+    pub fn is_young(&self, now: Instant) -> bool {
+        self.first_walk.is_some_and(|began| now < began + FIRST_WALK_MAX)
     }
 
     /// Whether any segment waits.

@@ -8,6 +8,7 @@
 //! Writers wait only while coding can free something: a whole segment, or half of what is left. Otherwise they fill the margin,
 //! and then get ENOSPC.
 
+use super::Agenda;
 use crate::SetEngine;
 use crate::admission::rules::{Rule, Verdict, wait_if};
 use crate::admission::space::capacity;
@@ -41,6 +42,8 @@ impl Rule for AwaitsCoder {
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
         let ([Step::Write { length, .. }, ..], Some(_)) = (change.steps(), change.author()) else { return Ok(()) };
         let Some(bytes) = shortage(set, 1, (*length).into()) else { return Ok(()) };
-        wait_if(set.coding.inbox.with(|agenda| agenda.can_free(bytes, Instant::now())) == Some(true))
+        // After a failover or a change of the settings, the next coder starts within a second.
+        let may_free = |agenda: &mut Agenda| agenda.can_free(bytes, Instant::now()) || agenda.is_young(Instant::now());
+        wait_if(set.coding.inbox.with(may_free) != Some(false))
     }
 }

@@ -17,6 +17,7 @@ use brickfs_common::coding::{Coding, Geometry};
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_jobs::{Job, JobKind};
+use brickfs_set::admission::space::measure_capacity;
 use brickfs_set::coding::{Agenda, CODED_BYTES_MIN, OwnAgenda, SegmentRef, is_pressed};
 use brickfs_set::replication::shard::Shard as _;
 use brickfs_set::{SetEngine, Stop};
@@ -50,6 +51,7 @@ pub fn start(volume: &Volume, state: &mut State, set: SetId) {
     let (Some(since), Some(settings)) = (engine.primary_since(), engine.coding().settings()) else { return };
     let Some(agenda) = engine.start_coder() else { return };
     let now = Instant::now();
+    agenda.with(|agenda| agenda.note_first_walk(Some(now)));
     let worker = Worker {
         volume: volume.for_background(),
         set,
@@ -140,6 +142,9 @@ impl Worker {
                 Ok(term) => self.round(&term).await,
                 Err(_) => false,
             };
+            if self.walk.is_done() {
+                self.agenda.with(|agenda| agenda.note_first_walk(None));
+            }
             let is_resting = !has_more && self.walk.is_done() && self.sweep.is_done();
             self.agenda.with(|agenda| agenda.set_resting(is_resting));
             let rest = if self.is_awaited { REST_UNDER_PRESSURE } else { REST.get() };
@@ -390,7 +395,13 @@ async fn code_segment(
             Outcome::Done(survey.plain_bytes(geometry))
         }
     };
-    coder::punch(term, geometry, segment).await.map(|()| outcome)
+    coder::punch(term, geometry, segment).await?;
+    if matches!(outcome, Outcome::Done(1..)) && term.with(|engine| Ok(is_pressed(engine)))? {
+        // Writers that wait for this segment would get ENOSPC unless all replicas have reported the space that it has freed.
+        term.sync(segment.0).await?;
+        term.with(|engine| measure_capacity(engine))?;
+    }
+    Ok(outcome)
 }
 
 async fn thaw_segment(term: &Term, geometry: Geometry, (gfid, number): SegmentRef) -> Result<Outcome, Stop> {
