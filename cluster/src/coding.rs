@@ -52,11 +52,13 @@ impl<'a> Group<'a> {
         self.members().filter(|member| !self.volume.rebuilding.contains_key(&member.brick))
     }
 
+    fn is_present(self, brick: BrickId) -> bool {
+        self.sets.iter().any(|set| is_working(set, brick) || set.catching_up.contains(&brick))
+    }
+
     /// Whether giving a brick up would leave too few complete ones that are not known to be absent.
     pub fn needs(self, brick: BrickId) -> bool {
-        let is_present =
-            |other: BrickId| self.sets.iter().any(|set| is_working(set, other) || set.catching_up.contains(&other));
-        let others = self.complete().filter(|it| it.brick != brick && is_present(it.brick));
+        let others = self.complete().filter(|it| it.brick != brick && self.is_present(it.brick));
         self.complete().any(|it| it.brick == brick) && others.count() < self.geometry.data().into()
     }
 
@@ -173,8 +175,8 @@ pub(crate) fn brick_faults(observed: &ObservedVolume, member: &MemberMap) -> Vec
     faults.into_iter().flatten().collect()
 }
 
-/// Whether a change would let a brick go before the one that replaces it has all fragments. That is allowed only for a brick
-/// that is absent. If it has dropped out during the replacement, as in a reboot, the group must also be able to do without it.
+/// Whether a change would let a brick go before the one that replaces it has all fragments. Until then the old brick may be
+/// needed, even if it is absent. It goes earlier only if waiting could keep the operator from replacing further bricks.
 pub fn delays_join(volume: &VolumeState, set: SetId, change: &SetChange) -> bool {
     let (SetChange::JoinInSync { brick, .. }, Some(set)) = (change, volume.map.sets.get(usize::from(set.0))) else {
         return false;
@@ -183,9 +185,17 @@ pub fn delays_join(volume: &VolumeState, set: SetId, change: &SetChange) -> bool
     let Some(Incoming { replaces: old, since_ms, .. }) = set.incoming.as_ref().filter(|it| is_awaited(it)) else {
         return false;
     };
-    is_working(set, *old)
-        || set.left.get(old).is_some_and(|left| left.at_ms > *since_ms)
-            && Group::of(volume, set.id).is_some_and(|it| it.needs(*old))
+    let Some(group) = Group::of(volume, set.id).filter(|_| !is_working(set, *old)) else { return true };
+    if !group.needs(*old) {
+        // A set replaces one brick at a time.
+        return set.members.iter().all(|it| it.brick == *old || group.is_present(it.brick));
+    }
+    // If the group had too few bricks from the start, the operator has given this one up with --force.
+    let has_left_since =
+        |brick| group.sets.iter().any(|set| set.left.get(&brick).is_some_and(|it| it.at_ms > *since_ms));
+    let others =
+        group.complete().filter(|it| it.brick != *old && (group.is_present(it.brick) || has_left_since(it.brick)));
+    has_left_since(*old) || others.count() >= group.geometry.data().into()
 }
 
 /// Puts the bricks of a group into an order in which no set has two on one node. An order that works stays as it is.

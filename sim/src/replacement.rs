@@ -5,9 +5,12 @@ use super::disk::brick_path;
 use super::faults::PHASE_MS;
 use super::manager;
 use super::process::{node_id, node_index};
+use brickfs_cluster::coding::Group;
 use brickfs_cluster::command::spare::{Purpose, SpareAction};
 use brickfs_cluster::command::{BrickAt, Command, NewBrick, ReplaceBrick};
+use brickfs_cluster::snapshot::healing::is_working;
 use brickfs_cluster::spares::former::Former;
+use brickfs_common::cluster::map::SetMap;
 use brickfs_common::ids::{BrickId, SetId};
 use tokio::time::sleep;
 
@@ -50,6 +53,13 @@ async fn bring_back(cluster: &Cluster, old: BrickId) {
     }
 }
 
+/// Whether `brickctl` would refuse to give up an absent brick, because its group needs its fragments.
+fn needs_force(cluster: &Cluster, set: &SetMap, node: usize) -> bool {
+    let volume = cluster.manager.volume();
+    let absent = set.member_on(node_id(node)).filter(|old| !is_working(set, old.brick));
+    absent.zip(Group::of(&volume, set.id)).is_some_and(|(old, group)| group.needs(old.brick))
+}
+
 /// Starts the scenario's replacements at random moments.
 pub async fn operate(cluster: &Cluster) {
     for _ in 0..cluster.scenario.replacements {
@@ -60,7 +70,7 @@ pub async fn operate(cluster: &Cluster) {
             let from = node_index(set.members[cluster.below(set.members.len())].node);
             let is_free = |node: &usize| *node == from || set.member_on(node_id(*node)).is_none();
             let to = cluster.rng().pick(&Vec::from_iter((0..cluster.nodes.len()).filter(is_free)));
-            if start(cluster, set.id, from, to) {
+            if !needs_force(cluster, set, from) && start(cluster, set.id, from, to) {
                 // The simulator keeps one brick of a set on each node.
                 if let Some(old) = set.member_on(node_id(from)).filter(|_| from != to && cluster.scenario.seed % 2 == 1)
                 {

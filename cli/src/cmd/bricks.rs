@@ -127,6 +127,9 @@ fn progress_of(status: &VolumeStatus, brick: &str, age: Duration) -> Progress {
     let what = match (&report.error, is_copied) {
         (Some(_), _) if age < OPENS_WITHIN => "is being opened".to_owned(),
         (Some(error), _) => format!("is waiting: {error}"),
+        (None, true) if let Some(full) = find_problem(status, brick, Cause::Full) => {
+            format!("is full: {}", full.fix)
+        }
         (None, true) => match [Cause::JobFailing, Cause::ImagesMissing, Cause::Rebuilding]
             .map(|it| find_problem(status, brick, it))
         {
@@ -184,16 +187,17 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
             }
         };
         heard_at = Instant::now();
-        let (what, left) = match progress_of(&status, brick, start.elapsed()) {
-            Progress::InSync if find_problem(&status, brick, Cause::Rebuilding).is_some() => {
-                // The operator has to act, for example by replacing a further brick.
-                let stuck = status
-                    .problems
-                    .iter()
-                    .find(|it| it.cause == Cause::TooFewFragments && is_of_group(&status, brick, it));
-                if let Some(stuck) = stuck.or(find_problem(&status, brick, Cause::JobFailing)) {
-                    bail!("{brick} is in sync, but cannot be rebuilt yet: {}: {}", stuck.describe(), stuck.fix);
-                }
+        let progress = progress_of(&status, brick, start.elapsed());
+        let (is_in_sync, is_rebuilding) =
+            (progress == Progress::InSync, find_problem(&status, brick, Cause::Rebuilding).is_some());
+        // The operator has to act, for example by replacing a further brick.
+        let is_stuck = |it: &&Problem| it.cause == Cause::TooFewFragments && is_of_group(&status, brick, it);
+        let failure = find_problem(&status, brick, Cause::JobFailing).filter(|_| is_in_sync);
+        if is_rebuilding && let Some(stuck) = status.problems.iter().find(is_stuck).or(failure) {
+            bail!("{brick} has been added, but cannot be rebuilt yet: {}: {}", stuck.describe(), stuck.fix);
+        }
+        let (what, left) = match progress {
+            Progress::InSync if is_rebuilding => {
                 ("has the replicated data, and is rebuilding its fragments".to_owned(), None)
             }
             Progress::InSync => {

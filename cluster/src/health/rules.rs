@@ -148,6 +148,16 @@ impl SetView<'_> {
                     // The set accepts writes without it.
                     problem.impact = Impact::Degraded;
                 }
+                let replaced = self.set.incoming.as_ref().filter(|it| it.member.brick == member.brick);
+                if let (Cause::Full, Some(old)) = (problem.cause, replaced.and_then(|it| self.set.member(it.replaces)))
+                {
+                    problem.fix = format!(
+                        "grow its file system, or cancel with 'brickctl volume replace-brick {} {} --stop' and use a larger \
+                         disk; writes can fail until then",
+                        self.volume.state.map.name,
+                        name_of(old)
+                    );
+                }
                 problems.push(problem);
             }
         }

@@ -136,7 +136,8 @@ causes! {
     CannotThaw, "cannot-thaw", Degraded,
         "set the option 'coding' to the volume's code again before the bricks are full, or delete files, or add bricks";
     CodingUnknown, "coding-unknown", Degraded,
-        "the code is taken over from the bricks as soon as all of them are back; do not set the option 'coding' meanwhile";
+        "bring back all bricks, and reset or replace those that are lost; the code is then taken over from them, so do not set \
+         the option 'coding'";
     NoSpare, "no-spare", Degraded,
         "bring back the absent bricks, add a spare that fits with 'brickctl spare add', or see docs/spares.md";
     SpareUsed, "spare-used", Degraded,

@@ -147,7 +147,7 @@ pub fn describe(engine: &SetEngine, status: &mut BrickStatus) {
         checksummed_bytes: ledger.covered_bytes,
         damaged_bytes,
         damaged_ranges: marks.len(),
-        repaired_bytes: ledger.repaired_pieces * PIECE_BYTES,
+        repaired_bytes: ledger.repaired_pieces * PIECE_BYTES + engine.coding().holdings().with(|it| it.repaired_bytes),
         unverified_bytes: unverified.iter().map(|(_, range)| range.end - range.start).fold(0, u64::saturating_add),
     });
     marks.truncate(MARKS_SHOWN);

@@ -22,6 +22,7 @@ use crate::manager::{CommandId, Manager, coded_bricks, creation, former_bricks};
 use anyhow::{Context as _, anyhow, bail};
 use brickfs_cluster::command::spare::SpareAction;
 use brickfs_cluster::command::{BrickAt, Command, NewBrick, Refusal, ReplaceBrick, apply};
+use brickfs_cluster::snapshot::healing::is_working;
 use brickfs_cluster::state::{ClusterState, VolumeState};
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::health::misplaced::Misplaced;
@@ -110,6 +111,9 @@ pub(super) fn replace_brick(
     let command = Command::ReplaceBrick(replace.clone());
     try_out(&state, &command)?;
     coded_bricks::check_dispensable(volume, found.set, found.member, force)?;
+    if is_working(found.set, found.member.brick) {
+        coded_bricks::check_code_is_known(manager, volume)?;
+    }
     if !no_compare {
         // A wrong path is refused before the long comparison.
         manager.check_sites(&state, name, force, &site)?;

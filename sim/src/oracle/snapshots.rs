@@ -40,6 +40,9 @@ pub fn check_images(cluster: &Cluster, snapshot: &Snapshot) {
     for set in snapshot.sets() {
         let (mut first, mut findings) = (None, Vec::new());
         for member in snapshot.copies(&map, set) {
+            if super::coding::has_dead_disk(cluster, (node_index(member.node), set)) {
+                continue;
+            }
             let disks = cluster.nodes[node_index(member.node)].disks.lock();
             let Some(fs) = disks.image(set, snapshot.number) else {
                 findings.push(format!("{} has no image", member.path));

@@ -276,16 +276,22 @@ fn a_fragment_that_is_stored_after_its_order_has_timed_out_is_collected() {
 
 #[test]
 fn garbage_stays_while_files_are_set_aside_and_goes_after_them() {
-    play(coded_volume("2+1"), |stage| {
-        let sample = Sample::coded(stage);
-        // Only node 0 keeps the deletion, so the others cannot tell it from a loss.
-        stage.run(unlink(sample.entry));
-        (0..3).for_each(|node| _ = stage.lose_power(node, if node == 0 { Kept::Everything } else { Kept::Nothing }));
-        (0..3).for_each(|node| stage.boot(node));
-        stage.sleep(50_000);
-        assert!(stage.cluster.nodes.iter().any(|node| node.disks.lock().has_path(SetId(0), coding::UNCONFIRMED)));
-        assert_eq!(stage.cluster.counted(Event::FragmentCollected), 0);
+    // Which node leads after the power loss is a matter of timing.
+    let sets_aside = [0, 1, 2].map(|keeper| {
+        play(coded_volume("2+1"), |stage| {
+            let sample = Sample::coded(stage);
+            // Only one node keeps the deletion, so the others cannot tell it from a loss.
+            stage.run(unlink(sample.entry));
+            (0..3).for_each(|node| {
+                _ = stage.lose_power(node, if node == keeper { Kept::Everything } else { Kept::Nothing })
+            });
+            (0..3).for_each(|node| stage.boot(node));
+            stage.sleep(50_000);
+            assert_eq!(stage.cluster.counted(Event::FragmentCollected), 0);
+            stage.cluster.nodes.iter().any(|node| node.disks.lock().has_path(SetId(0), coding::UNCONFIRMED))
+        })
     });
+    assert!(sets_aside.contains(&true));
 }
 
 #[test]

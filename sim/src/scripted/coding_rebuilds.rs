@@ -4,13 +4,14 @@ use super::coding::{Sample, coded_volume};
 use super::coding_snapshots::take_snapshot;
 use super::support::*;
 use crate::cluster::Event;
-use crate::disk::brick_path;
+use crate::disk::{Failure, brick_path};
 use crate::mistakes::Mistake;
 use crate::oracle::coding::{self, Harm};
 use crate::workload::coded::disks;
-use brickfs_cluster::command::{BrickAt, Command};
+use brickfs_cluster::command::{BrickAt, ChangeSet, Command, SetAt};
 use brickfs_common::coding::BrickCoding;
 use brickfs_common::jobs::JobKind;
+use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::SetChange;
 use brickfs_volume::coding::Ask;
 
@@ -86,7 +87,7 @@ fn a_rebuild_waits_for_an_absent_brick_whose_fragments_it_needs() {
         let sample = Sample::coded(stage);
         stage.kill(2);
         stage.until(|| stage.in_sync(0).len() == 2);
-        [3, 4].into_iter().for_each(|node| swap_disk(stage, node));
+        [1, 4].into_iter().for_each(|node| swap_disk(stage, node));
         stage.sleep(20_000);
         assert_eq!((stage.cluster.manager.volume().rebuilding.len(), lost_count(stage)), (2, 0));
         stage.boot(2);
@@ -320,5 +321,71 @@ fn a_scrub_gets_past_more_empty_handle_directories_than_one_step_reads() {
         assert_eq!(status(stage, 1).lost_count, 1);
         stage.run(unlink(sample.entry));
         stage.until(|| lost_count(stage) == 0);
+    });
+}
+
+#[test]
+fn a_dead_brick_that_returns_during_its_replacement_makes_up_for_further_losses() {
+    play(coded_volume("4+2"), |stage| {
+        let sample = Sample::coded(stage);
+        stage.kill(5);
+        stage.until(|| stage.in_sync(1).len() == 2);
+        let reads = stage
+            .hold(|it| matches!(it.body, Body::Peer(_, PeerCall::Fragment(call)) if matches!(call.ask, Ask::Read(..))));
+        stage.replace_brick(1, 5, 0);
+        stage.sleep(10_000);
+        for node in [1, 2] {
+            stage.kill(node);
+            // The simulator's own commands have no times, which would not show that these losses have come later.
+            let map = stage.map();
+            let (brick, set) =
+                (map.sets[0].members[node].brick, SetAt { volume: map.id, set: SetId(0), epoch: map.sets[0].epoch });
+            let change = SetChange::RemoveMember { brick, reason: LeaveReason::Lost, successor: None };
+            stage.command(Command::ChangeSet(ChangeSet { set, change, now_ms: 1 }));
+        }
+        stage.discard(reads);
+        stage.sleep(10_000);
+        assert!(stage.map().sets[1].incoming.is_some());
+        stage.boot(5);
+        stage.until(|| stage.cluster.manager.volume().rebuilding.is_empty());
+        sample.check();
+    });
+}
+
+#[test]
+fn a_lost_segment_does_not_hold_up_the_replacement_of_two_dead_nodes() {
+    // The oracle would report the fragments that cannot be restored.
+    play_unchecked(coded_volume("4+2"), |stage| {
+        let sample = Sample::coded(stage);
+        let attempt = coding::coded_rows(&stage.cluster, sample.file)[&0];
+        coding::harm(&stage.cluster, (1, SetId(0)), attempt, Harm::Deleted);
+        [2, 5].into_iter().for_each(|node| stage.kill(node));
+        stage.until(|| (0..2).all(|set| stage.in_sync(set).len() == 2));
+        stage.replace_brick(0, 2, 3);
+        stage.replace_brick(1, 5, 0);
+        stage.until(|| is_rebuilt(stage) && stage.map().sets.iter().all(|set| set.incoming.is_none()));
+        assert!(lost_count(stage) > 0);
+        stage.run(unlink(sample.entry));
+        stage.until(|| lost_count(stage) == 0);
+    });
+}
+
+#[test]
+fn a_fragment_is_not_lost_while_a_failed_disk_could_restore_it() {
+    play(coded_volume("2+1"), |stage| {
+        let sample = Sample::coded(stage);
+        let attempt = coding::coded_rows(&stage.cluster, sample.file)[&0];
+        stage.fail_disk(1, 0, Some(Failure::Changes));
+        stage.create((ROOT, "probe"));
+        stage.until(|| stage.in_sync(0).len() == 2);
+        stage.fail_disk(1, 0, Some(Failure::AllReads));
+        coding::harm(&stage.cluster, (2, SetId(0)), attempt, Harm::Deleted);
+        stage.restart(2);
+        stage.sleep(10_000);
+        assert_eq!((lost_count(stage), status(stage, 2).is_incomplete), (0, true));
+        stage.fail_disk(1, 0, None);
+        stage.restart(1);
+        stage.until(|| is_rebuilt(stage) && !status(stage, 2).is_incomplete);
+        sample.check();
     });
 }

@@ -248,7 +248,7 @@ fn rebuilt(state: &ClusterState, number: u8) -> Command {
 }
 
 #[test]
-fn a_working_brick_stays_until_its_replacement_has_its_fragments_and_a_lost_one_does_not() {
+fn a_brick_stays_until_its_replacement_has_its_fragments_unless_its_set_has_lost_another() {
     let (new, incarnation) = (brick(7), 1);
     let begun = run(&coded(), &[Command::ReplaceBrick(replacement())]);
     let healed = run(&begun, &[change(&begun, SetChange::StartCatchUp { brick: new, incarnation })]);
@@ -257,6 +257,8 @@ fn a_working_brick_stays_until_its_replacement_has_its_fragments_and_a_lost_one_
     let done = run(&healed, &[rebuilt(&healed, 7), join(&healed)]);
     assert_eq!((done.volumes["v"].map.sets[0].members[2].brick, rebuilding(&done)), (new, vec![]));
     let lost = lose(&healed, 3);
+    must_refuse(&lost, &join(&lost), "does not have all its fragments");
+    let lost = lose(&lost, 2);
     assert_eq!(rebuilding(&run(&lost, &[join(&lost)])), [7]);
     assert!(rebuilding(&run(&begun, &[Command::EndReplace(at(3))])).is_empty());
 }
@@ -268,7 +270,7 @@ fn a_brick_is_rebuilt_again_after_another_reset_or_a_return_even_if_an_earlier_r
     must_refuse(&second, &rebuilt(&first, 3), "has got another disk");
     assert!(rebuilding(&run(&second, &[rebuilt(&second, 3)])).is_empty());
 
-    let replaced = heal(&run(&lose(&coded(), 3), &[Command::ReplaceBrick(replacement())]), 7);
+    let replaced = heal(&run(&lose(&lose(&coded(), 2), 3), &[Command::ReplaceBrick(replacement())]), 7);
     let back = SpareAction::Readmit { old: at(7), former: brick(3), purpose: crate::command::spare::Purpose::Return };
     assert_eq!(rebuilding(&run(&replaced, &[Command::Spare(back)])), [3, 7]);
 }

@@ -49,6 +49,8 @@ impl SharedHoldings {
 /// See the module.
 #[derive(Default)]
 pub struct Holdings {
+    /// The cells in the missing or damaged fragments that have been restored, apart from those of a rebuild.
+    pub repaired_bytes: u64,
     /// The fragments that have to be verified, because a reader has not got good cells from them.
     suspects: BTreeSet<FragmentKey>,
     flaws: BTreeMap<FragmentKey, Flaw>,

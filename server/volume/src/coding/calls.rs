@@ -134,6 +134,8 @@ pub struct Holder {
     pub is_primary: bool,
     /// It is not being rebuilt.
     pub is_complete: bool,
+    /// It is out of sync and is being replaced, so nobody waits for its return.
+    pub is_replaced: bool,
     /// The brick and its incarnation.
     pub brick: (BrickId, u64),
     node: NodeId,
@@ -164,6 +166,8 @@ pub fn group_with_incoming(state: &State, geometry: Geometry, set: SetId) -> Res
                 .get(usize::from(set.id.0))
                 .and_then(|set| set.member(member.brick))
                 .is_some_and(|it| it.incarnation == member.incarnation),
+        is_replaced: !set.in_sync.contains(&member.brick)
+            && set.incoming.as_ref().is_some_and(|it| it.replaces == member.brick),
         brick: (member.brick, member.incarnation),
         node: member.node,
     };
@@ -178,6 +182,11 @@ fn brick(state: &mut State, set: SetId, wanted: (BrickId, u64)) -> Result<&mut S
 }
 
 impl Holder {
+    /// Whether it may give a better answer later. A brick whose disk has failed answers with errors, and leaves its set.
+    pub fn may_recover_from(&self, stop: Stop) -> bool {
+        !self.is_replaced && (stop.is_retry() || self.is_complete && !self.is_in_sync && stop != Errno::ENOENT)
+    }
+
     /// Calls the brick, on this node or another.
     pub async fn ask(self, volume: &Volume, ask: Ask) -> Result<Reply, Stop> {
         if volume.lock().options.is_snapshot {

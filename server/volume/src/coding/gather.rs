@@ -80,10 +80,10 @@ pub async fn gather_noting(
             Ok(None) => return Err(UNRESTORABLE.into()),
             Ok(Some((holder, answer))) => {
                 let is_silent = answer.as_ref().is_err_and(|stop| stop.is_retry());
+                has_unreachable |= answer.as_ref().is_err_and(|stop| holder.may_recover_from(*stop));
                 // A former brick that returns to another position still has the cells of its old one.
                 let is_good =
                     if let Ok(Reply::Cells(cells)) = answer { assembly.add(cells.index, cells) } else { false };
-                has_unreachable |= is_silent;
                 bad.extend((!is_good && !is_silent).then_some(holder));
                 if is_good { good += 1 } else { aim = aim.max(data) }
             }

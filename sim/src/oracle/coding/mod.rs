@@ -317,6 +317,11 @@ pub fn note_dead_disk(cluster: &Cluster, brick: Brick) {
     observe(cluster).dead.insert(brick);
 }
 
+/// Whether a brick's disk has been lost for good.
+pub fn has_dead_disk(cluster: &Cluster, brick: Brick) -> bool {
+    cluster.scenario.coding.is_some() && observe(cluster).dead.contains(&brick)
+}
+
 /// The bricks of a set's group that have a dead disk, or are being rebuilt.
 pub fn incomplete(cluster: &Cluster, set: SetId) -> Vec<Brick> {
     let (state, volume) = (observe(cluster), cluster.manager.volume());

@@ -49,7 +49,7 @@ impl Dispersed {
         volume.wait_healthy().map(|()| volume)
     }
 
-    fn create(&self, flags: &[&str]) -> anyhow::Result<Ran> {
+    pub fn create(&self, flags: &[&str]) -> anyhow::Result<Ran> {
         let bricks = self.bricks.iter().map(String::as_str);
         self.run("volume create", &Vec::from_iter(["--start"].into_iter().chain(flags.iter().copied()).chain(bricks)))
     }

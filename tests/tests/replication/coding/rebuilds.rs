@@ -104,7 +104,7 @@ fn a_reset_brick_of_three_nodes_is_rebuilt_and_sparse_files_stay_sparse() {
         volume.wait("the empty bricks have left their sets", |status| {
             [0, 1].iter().all(|set| !status["sets"][set]["out"][0].is_null())
         })?;
-        let line = volume.run("volume reset-brick", &[&volume.bricks[5]])?.refused(1)?;
+        let line = volume.run("volume reset-brick", &[&volume.bricks[5], "--force"])?.refused(1)?;
         ensure!(line.contains("its group has no other brick to spare"), "{line}");
         [1, 4]
             .into_iter()
@@ -138,6 +138,8 @@ fn a_scrub_restores_what_it_can_and_names_the_files_that_are_lost() {
             Ok(status["damage"][0]["path"].as_str().with_context(|| format!("{status:#}"))?.to_owned())
         })?;
         volume.wait_problem("fragments-lost", 0)?;
+        let bricks = volume.json("volume scrub", &["status"])?["bricks"].take();
+        ensure!([0, 1].iter().all(|at| bricks[at]["ledger"]["repaired_bytes"] == MIB), "{bricks:#}");
         let text = volume.run("volume scrub", &["status"])?.stdout;
         ensure!(text.contains("too few good fragments") && !text.contains("no good replica"), "{text}");
 
@@ -179,6 +181,63 @@ fn a_brick_whose_fragments_the_others_need_is_not_given_up_and_completes_their_r
         volume.nodes.start(6)?;
         volume.wait_healthy()?;
         [4, 5].into_iter().try_for_each(|node| volume.nodes.kill(node))?;
+        volume.check(&files)
+    });
+}
+
+#[test]
+fn no_working_brick_is_replaced_until_a_restored_configuration_has_its_code_back() {
+    case(MOUNT, |case| {
+        let mut volume = Dispersed::cluster(case, 3)?;
+        volume.bricks = volume.new_disks("disk", &[1, 2, 3], 200)?;
+        volume.create(&["--replica", "3"])?.ok()?;
+        let (backup, new) = (volume.dir.join("backup").display().to_string(), volume.new_disks("new", &[2], 200)?);
+        volume.nodes.brickctl(1, &["cluster", "backup", &backup])?.ok()?;
+        volume.run("volume set", &["coding", "2+1"])?.ok()?;
+        volume.run("volume set", &["coding-idle", "1s"])?.ok()?;
+        let files = volume.add_files(case, 1)?;
+        volume.nodes.numbers().try_for_each(|node| volume.nodes.pause(node))?;
+        for node in volume.nodes.numbers() {
+            volume.nodes.kill(node)?;
+            fs::remove_dir_all(volume.nodes.state_dir(node))?;
+        }
+        fs::remove_dir_all(path_of(&volume.bricks[2]))?;
+        volume.nodes.start(1)?;
+        volume.nodes.brickctl(1, &["cluster", "restore", &backup])?.ok()?;
+        [2, 3].into_iter().try_for_each(|node| volume.nodes.start(node).and_then(|()| volume.nodes.join(node, 1)))?;
+        eventually_ok("the set continues", WITHIN, || {
+            volume.run("volume reset-set", &["0", "--from", &volume.bricks[0], "--accept-loss"])?.ok()
+        })?;
+        volume.wait("two bricks are in sync", |status| !status["sets"][0]["in_sync"][1].is_null())?;
+
+        let line = volume.run("volume replace-brick", &[&volume.bricks[1], &new[0]])?.refused(1)?;
+        ensure!(line.contains("its code is not known yet"), "{line}");
+        let line = volume.run("volume remove-brick", &["--replica", "2", &volume.bricks[2], "force"])?.refused(1)?;
+        ensure!(line.contains("its code is not known yet"), "{line}");
+        volume.run("volume reset-brick", &[&volume.bricks[2]])?.ok()?;
+        volume
+            .wait("the code is back", |status| status["healthy"] == true && status["coding"]["failures_left"] == 1)?;
+        volume.check(&files)
+    });
+}
+
+#[test]
+fn a_replacement_that_is_too_small_can_be_cancelled_as_the_status_says() {
+    case(MOUNT, |case| {
+        let mut volume = Dispersed::start(case, 3, &[1, 2, 3])?;
+        let (files, new) = (volume.add_files(case, 1)?, volume.new_disks("new", &[3], 40)?);
+        // The fragments of this file do not fit on the new disk.
+        let mount = volume.mount("m")?;
+        fs::write(mount.path().join("large"), contents(case, 9, 90 * MIB))?;
+        mount.unmount()?;
+        volume.wait_coded(92 * MIB, &[])?;
+        volume.run("volume replace-brick", &[&volume.bricks[2], &new[0], "--no-wait"])?.ok()?;
+        shell(r#"cat /dev/zero > "$1/../filler" || true"#, &[&path_of(&new[0])])?.ok()?;
+        let advice = format!("replace-brick {VOLUME} {} --stop", volume.bricks[2]);
+        volume.wait("the status says what to do", |status| status["problems"].to_string().contains(&advice))?;
+        volume.run("volume replace-brick", &[&volume.bricks[2], "--stop"])?.ok()?;
+        volume.wait_healthy()?;
+        volume.nodes.kill(1)?;
         volume.check(&files)
     });
 }

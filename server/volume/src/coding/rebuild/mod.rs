@@ -307,6 +307,9 @@ impl Rebuilder {
     async fn check(&mut self, key: FragmentKey) -> Result<Checked, Stop> {
         let (checked, brick) = (restore::check(&self.site, key).await?, self.site.path.display());
         let is_listed = self.site.roster().is_ok_and(|(own, _)| !own.is_complete);
+        if let (Checked::Restored { bytes, .. }, false) = (checked, is_listed) {
+            self.site.holdings.with(|holdings| holdings.repaired_bytes += bytes);
+        }
         match checked {
             Checked::Restored { was_missing: true, .. } if is_listed => {}
             Checked::Restored { was_missing: true, .. } => {

@@ -125,7 +125,7 @@ async fn fetch_header(site: &Site, others: &[Holder], key: FragmentKey) -> Resul
     for holder in others {
         match holder.ask(&site.volume, Ask::Header(key)).await {
             Ok(Reply::Header(header)) if header.key == key && header.encode().is_ok() => return Ok(header),
-            Err(stop) if stop.is_retry() => failure = stop,
+            Err(stop) if holder.may_recover_from(stop) => failure = Stop::UNAVAILABLE,
             Ok(_) | Err(_) => {}
         }
     }
