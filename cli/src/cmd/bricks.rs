@@ -187,18 +187,19 @@ fn wait_until_in_sync(global: &Global, door: &Door, name: &str, brick: &str) -> 
             }
         };
         heard_at = Instant::now();
-        let progress = progress_of(&status, brick, start.elapsed());
-        let (is_in_sync, is_rebuilding) =
-            (progress == Progress::InSync, find_problem(&status, brick, Cause::Rebuilding).is_some());
+        let is_rebuilding = find_problem(&status, brick, Cause::Rebuilding).is_some();
         // The operator has to act, for example by replacing a further brick.
-        let is_stuck = |it: &&Problem| it.cause == Cause::TooFewFragments && is_of_group(&status, brick, it);
-        let failure = find_problem(&status, brick, Cause::JobFailing).filter(|_| is_in_sync);
-        if is_rebuilding && let Some(stuck) = status.problems.iter().find(is_stuck).or(failure) {
-            bail!("{brick} has been added, but cannot be rebuilt yet: {}: {}", stuck.describe(), stuck.fix);
-        }
-        let (what, left) = match progress {
+        let is_short = |it: &&Problem| it.cause == Cause::TooFewFragments && is_of_group(&status, brick, it);
+        let shortage = status.problems.iter().find(is_short).filter(|_| is_rebuilding);
+        let (what, left) = match progress_of(&status, brick, start.elapsed()) {
             Progress::InSync if is_rebuilding => {
+                if let Some(stuck) = shortage.or(find_problem(&status, brick, Cause::JobFailing)) {
+                    bail!("{brick} is in sync, but cannot be rebuilt yet: {}: {}", stuck.describe(), stuck.fix);
+                }
                 ("has the replicated data, and is rebuilding its fragments".to_owned(), None)
+            }
+            Progress::OnItsWay(what, left) if let Some(shortage) = shortage => {
+                (format!("{what}, but {}: {}", shortage.message, shortage.fix), left)
             }
             Progress::InSync => {
                 let Some(missing) = find_problem(&status, brick, Cause::ImagesMissing) else { return Ok(()) };

@@ -221,7 +221,11 @@ fn one_copy_fills_nine_tenths_of_the_free_space_long_before_its_data_is_idle() {
         let (data, path) = (contents(case, 0, free + 4 * MIB), mount.path().join("copy"));
         let (copy, rest) = data.split_at(free / 10 * 9);
         let mut file = File::create(&path).at(&path)?;
-        copy.chunks(MIB).try_for_each(|chunk| file.write_all(chunk)).and_then(|()| file.sync_all()).at(&path)?;
+        // A primary learns of a new code within a second, which is long enough to fill these tiny disks.
+        let (start, remainder) = copy.split_at(2 * MIB);
+        file.write_all(start).and_then(|()| file.sync_all()).at(&path)?;
+        volume.wait("the file's primary knows the code", |status| status["coding"]["waiting_bytes"] != 0)?;
+        remainder.chunks(MIB).try_for_each(|chunk| file.write_all(chunk)).and_then(|()| file.sync_all()).at(&path)?;
 
         // What does not fit gets an error, and does not wait for ever.
         let more = rest.chunks(MIB).try_for_each(|chunk| file.write_all(chunk)).and_then(|()| file.sync_all());
