@@ -53,6 +53,8 @@ class Lab:
     programs: Path
     # The speed of each host's link; 0 for no limit.
     mbit: int = 0
+    # If this is not 0, all bricks form one erasure-coded group that can lose so many of them.
+    redundancy: int = 0
     # Whether each server has two bricks of BrickFS, and shares a set of two replicas with each neighbour.
     is_chained: bool = False
     # How many servers, counted from the last, get no brick.
@@ -68,7 +70,8 @@ class Lab:
 
     def __str__(self) -> str:
         links = f"{self.mbit or 'unlimited'} Mbit/s, {self.rtt_us} us added"
-        return f"{len(self.servers)} servers, replica {self.replica}, stripe {self.stripe}, {links}"
+        shape = f"redundancy {self.redundancy}" if self.redundancy else f"replica {self.replica}, stripe {self.stripe}"
+        return f"{len(self.servers)} servers, {shape}, {links}"
 
     @property
     def bricks(self) -> range:
@@ -151,8 +154,9 @@ def gluster(lab: Lab) -> str:
     for s in lab.servers[1:]:
         eventually(f"{cli} peer probe {ip(s)}")
     replica = f"replica {lab.replica}" if lab.replica > 1 else ""  # GlusterFS 10 has no stripes, so it distributes.
+    shape = f"disperse {len(lab.bricks)} redundancy {lab.redundancy}" if lab.redundancy else replica
     bricks = " ".join(f"{ip(s)}:{lab.work}/b{s}" for s in lab.bricks)
-    eventually(f"{cli} volume create bench {replica} {bricks} force")
+    eventually(f"{cli} volume create bench {shape} {bricks} force")
     sh(f"{cli} volume start bench")
     time.sleep(3)
     return f"{on(lab.client)} mount -t glusterfs {ip(1)}:/bench {MOUNT}"
@@ -230,7 +234,10 @@ def brickfs(lab: Lab) -> str:
     if lab.is_chained:
         pairs = zip(lab.bricks, [*lab.bricks[1:], lab.bricks[0]], strict=True)
         bricks = " ".join(f"s{s}:{work}/b{s}/first s{t}:{work}/b{t}/second" for s, t in pairs)
-    eventually(f"{ctl(1)} volume create bench --replica {lab.replica} --stripe {lab.stripe} --force {bricks}")
+    shape = f"--replica {lab.replica} --stripe {lab.stripe}"
+    if lab.redundancy:
+        shape = f"--disperse {len(lab.bricks)} --redundancy {lab.redundancy}"
+    eventually(f"{ctl(1)} volume create bench {shape} --force {bricks}")
     sh(f"{ctl(1)} volume start bench && {ctl(1)} client add bench --volume bench --out {work}/bundle")
     eventually(f"{ctl(1)} volume status bench --check")
     return f"{on(lab.client)} {lab.programs}/brickfs {ip(1)}:/bench {MOUNT} -o bundle={work}/bundle,poll={lab.poll}"
@@ -265,13 +272,26 @@ SYSTEMS: dict[str, Callable[[Lab], str]] = {
 }
 
 
+def coding_command(lab: Lab, system: str) -> str:
+    """The command that has BrickFS code all its data now, and waits for that. GlusterFS codes data as it is written."""
+    if not (lab.redundancy and system.startswith("brickfs")):
+        return "true"
+    option, status = f"{lab.admin} volume set bench", f"{lab.admin} volume status bench"
+    # A new idle time makes each primary count its waiting data again, and that shows in the status within a second.
+    return (
+        f"{option} job-budget 100% && {option} coding-idle 1s && sleep 1 && "
+        f"timeout 600 sh -c 'until {status} | grep -q \"waiting: 0 B\"; do sleep 0.1; done' && "
+        f"{option} coding-idle 60s && {lab.admin} volume reset bench job-budget"
+    )
+
+
 def measure(lab: Lab, system: str, args: argparse.Namespace) -> Rates:
     with network(lab):
         ping = sh(f"{on(lab.client)} ping -q -c 50 -i 0.01 {ip(1)}").stdout
         print(f"{system}: round trip {ping.rpartition(' = ')[2].split('/')[1]} ms", flush=True)
         mount = SYSTEMS[system](lab)
         eventually(mount)
-        return run_fsbench(system, MOUNT, f"umount {MOUNT}; {mount}", args)
+        return run_fsbench(system, MOUNT, f"umount {MOUNT}; {coding_command(lab, system)} && {mount}", args)
 
 
 def summarise(systems: list[str], rounds: list[dict[str, Rates]]) -> dict[str, Rates]:
@@ -300,13 +320,19 @@ def add_lab_arguments(parser: argparse.ArgumentParser, known: list[str], systems
     parser.add_argument("--servers", type=int, default=3)
     parser.add_argument("--replica", type=int, default=3)
     parser.add_argument("--stripe", type=int, default=1)
+    parser.add_argument(
+        "--redundancy", type=int, default=0, help="compare dispersed volumes that can lose so many bricks"
+    )
     parser.add_argument("--rtt-us", type=int, default=500, help="added round-trip time in microseconds")
     parser.add_argument("--mbit", type=int, default=1000, help="speed of each host's link; 0 for no limit")
     parser.add_argument("--systems", type=system_list, default=systems, help=f"any of {', '.join(known)}")
 
 
 def lab_of(args: argparse.Namespace) -> Lab:
-    return Lab(range(1, args.servers + 1), args.replica, args.stripe, args.rtt_us, args.work, args.bin, args.mbit)
+    if args.redundancy and (others := [it for it in args.systems if not it.startswith(("gluster", "brickfs", "xfs"))]):
+        sys.exit(f"--redundancy does not apply to {', '.join(others)}: give --systems gluster,brickfs")
+    servers = range(1, args.servers + 1)
+    return Lab(servers, args.replica, args.stripe, args.rtt_us, args.work, args.bin, args.mbit, args.redundancy)
 
 
 def main() -> None:
