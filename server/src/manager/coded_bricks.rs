@@ -1,6 +1,5 @@
 //! What an erasure-coded volume demands of new bricks, and of old ones that are given up.
 
-use crate::manager::Manager;
 use crate::manager::brick_path::{BrickPath, parse_brick};
 use anyhow::{Context as _, bail};
 use brickfs_cluster::coding::{Group, arrange};
@@ -67,19 +66,6 @@ pub fn check_resettable(volume: &VolumeState, set: &SetMap, member: &MemberMap, 
             "{} works, and its group has no other brick to spare: first bring back or reset the bricks that 'brickctl volume \
              status {}' names",
             brick_name(member),
-            volume.map.name
-        );
-    }
-    Ok(())
-}
-
-/// Refuses to change the working bricks of a volume whose restored configuration has lost its code. Nothing would copy their
-/// fragments.
-pub fn check_code_is_known(manager: &Manager, volume: &VolumeState) -> anyhow::Result<()> {
-    if volume.coding.is_none() && manager.statuses(volume)?.0.iter().any(|status| status.coding.has_coded) {
-        bail!(
-            "volume '{0}' has erasure-coded data, but its code is not known yet: first bring back, reset or replace the absent \
-             bricks that 'brickctl volume status {0}' names",
             volume.map.name
         );
     }

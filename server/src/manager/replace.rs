@@ -112,7 +112,7 @@ pub(super) fn replace_brick(
     try_out(&state, &command)?;
     coded_bricks::check_dispensable(volume, found.set, found.member, force)?;
     if is_working(found.set, found.member.brick) {
-        coded_bricks::check_code_is_known(manager, volume)?;
+        check_code_is_known(manager, volume)?;
     }
     if !no_compare {
         // A wrong path is refused before the long comparison.
@@ -121,6 +121,19 @@ pub(super) fn replace_brick(
     }
     // An earlier attempt may have been given up, and the cluster would repeat that answer for the same ID.
     make_and_commit(manager, &state, (rand::random(), command), replace, force)
+}
+
+/// Refuses to change the working bricks of a volume whose restored configuration has lost its code. Nothing would copy their
+/// fragments.
+pub(super) fn check_code_is_known(manager: &Manager, volume: &VolumeState) -> anyhow::Result<()> {
+    if volume.coding.is_none() && manager.statuses(volume)?.0.iter().any(|status| status.coding.has_coded) {
+        bail!(
+            "volume '{0}' has erasure-coded data, but its code is not known yet: first bring back, reset or replace the absent \
+             bricks that 'brickctl volume status {0}' names",
+            volume.map.name
+        );
+    }
+    Ok(())
 }
 
 /// Has the new brick's node end the attempts that a crash has interrupted. Afterwards, the directory is either free again,

@@ -10,7 +10,7 @@ use crate::manager::heal::precheck::{Change, require_agreement};
 use crate::manager::node::now_ms;
 use crate::manager::reset_set::with_names;
 use crate::manager::resize::add;
-use crate::manager::{BrickOrder, CommandId, Manager, coded_bricks, context, replace, volume_sync};
+use crate::manager::{BrickOrder, CommandId, Manager, context, replace, volume_sync};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use brickfs_cluster::command::replicas::{AddReplicas, RemoveReplicas, check_addition};
 use brickfs_cluster::command::{Command, NewBrick, apply};
@@ -82,7 +82,7 @@ fn check_new_replicas(
 ) -> anyhow::Result<(MakeAdded, BTreeSet<NodeId>)> {
     let (state, volume) = (manager.state()?, manager.volume(order.name)?);
     let each = check_addition(&state, &volume, order.replica, order.bricks.len())?;
-    coded_bricks::check_code_is_known(manager, &volume)?;
+    replace::check_code_is_known(manager, &volume)?;
     let placed = place_bricks(&state, u16::try_from(each)?, order.bricks)?;
     manager.check_reachable(&placed)?;
     let sites = manager.check_sites(&state, order.name, force, &placed)?;
@@ -126,7 +126,7 @@ pub(super) fn remove_replicas(manager: &Manager, id: CommandId, order: &ReplicaO
     context::propose_checked(manager, id, || {
         check_removal(manager, order)?;
         let volume = manager.volume(order.name)?;
-        coded_bricks::check_code_is_known(manager, &volume)?;
+        replace::check_code_is_known(manager, &volume)?;
         require_agreement(manager, &volume, all_sets(&volume), Change::Drop(find_bricks(&volume, order.bricks)?))?;
         // A brick may have failed during the comparison.
         check_removal(manager, order)

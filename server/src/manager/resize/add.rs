@@ -67,7 +67,7 @@ fn check_add(
     let volume = manager.volume(order.name)?;
     check_replica(&volume, order.replica)?;
     check_addition(&volume, order.bricks.len())?;
-    coded_bricks::check_code_is_known(manager, &volume)?;
+    replace::check_code_is_known(manager, &volume)?;
     let arranged = volume.coding.map(|coding| coded_bricks::arranged(coding.geometry, order.bricks));
     let placed = place_bricks(state, volume.replica, arranged.as_deref().unwrap_or(order.bricks))?;
     manager.check_reachable(&placed)?;

@@ -80,7 +80,7 @@ fn checked_start(manager: &Manager, volume: &VolumeState, leaving: BTreeSet<SetI
     let moves_root = leaving.contains(&volume.map.root_home);
     let command = try_start(manager, volume, leaving)?;
     checks::check_sets_ready(manager, volume)?;
-    crate::manager::coded_bricks::check_code_is_known(manager, volume)?;
+    crate::manager::replace::check_code_is_known(manager, volume)?;
     if moves_root {
         require_agreed_root(manager, volume)?;
     }
