@@ -204,7 +204,7 @@ mod tests {
         let shape = |width, parity| Geometry::of_group(width, parity).map(|it| it.to_string());
         assert_eq!([shape(6, Some(2)), shape(6, None), shape(3, None)], ["4+2", "4+2", "2+1"].map(|it| Ok(it.into())));
         let refusal = shape(11, Some(3)).unwrap_err();
-        assert!(refusal.contains("shapes are 'disperse 12 redundancy 3', 'disperse 10 redundancy 2'"), "{refusal}");
+        assert!(refusal.contains("shapes are 'disperse 10 redundancy 3', 'disperse 12 redundancy 3'"), "{refusal}");
         assert!(shape(7, None).is_err() && shape(0, Some(0)).is_err() && shape(u16::MAX, Some(u16::MAX)).is_err());
     }
 

@@ -44,7 +44,7 @@ fn brickctl_gets_replies_in_its_own_version() {
         // The audit log has the line that the caller got.
         eventually_ok("the refusal is recorded", HEALTHY_TIMEOUT, || {
             let audit = std::fs::read_to_string(nodes.state_dir(1).join("audit.log"))?;
-            ensure!(audit.contains("brickctl speaks protocol 98-99, but brickd speaks 1-5: upgrade brickd"), "{audit}");
+            ensure!(audit.contains("brickctl speaks protocol 98-99, but brickd speaks 1-6: upgrade brickd"), "{audit}");
             Ok(())
         })
     });
