@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 const LOG: &str = "/var/log/glusterfs/brickfs-gluster-copy.log";
+const MOUNT_ATTEMPTS: usize = 3;
 /// The options that say which volume to mount and how to reach it. Each takes a value.
 const ADDRESS_OPTIONS: [&str; 7] = [
     "--volfile",
@@ -117,7 +118,21 @@ impl Volume {
         Ok(())
     }
 
+    /// GlusterFS can finish a mount although a running brick has answered that it is not ready. Such a client has cached a
+    /// wrong layout by the time it reconnects, so another one replaces it.
     fn start_client(&self, more: &[&str], side: Side) -> anyhow::Result<Node> {
+        let mut root = self.mount_once(more, side)?;
+        for _ in 1..MOUNT_ATTEMPTS {
+            if !Graph::read(&root.path()).with_context(|| no_answer(&self.point))?.lacks_brick {
+                break;
+            }
+            root = self.mount_once(more, side)?;
+        }
+        self.check(&root)?;
+        Ok(root)
+    }
+
+    fn mount_once(&self, more: &[&str], side: Side) -> anyhow::Result<Node> {
         let failed = |error: io::Error| {
             anyhow!("cannot mount the volume of {} once more ({error}): see {LOG}", self.point.display())
         };
@@ -127,9 +142,7 @@ impl Volume {
             .and_then(|()| Ok(rustix::fs::open(&dir, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?));
         let detached = unmount(&dir, UnmountFlags::DETACH).map_err(io::Error::from);
         let removed = fs::remove_dir(&dir);
-        let root = opened.and_then(|fd| detached.and(removed).and_then(|()| Node::root(fd, side))).map_err(failed)?;
-        self.check(&root)?;
-        Ok(root)
+        opened.and_then(|fd| detached.and(removed).and_then(|()| Node::root(fd, side))).map_err(failed)
     }
 }
 

@@ -53,6 +53,11 @@ fn a_killed_copy_resumes_and_a_vanished_file_or_brick_is_reported() {
 }
 
 #[test]
+fn a_private_mount_that_has_missed_a_running_brick_is_replaced() {
+    case(NEEDS, |case| scenario(case, "late_brick").map(drop));
+}
+
+#[test]
 fn a_listing_that_fails_or_is_silently_empty_deletes_nothing() {
     case(NEEDS, |case| scenario(case, "failed_listings").map(drop));
 }

@@ -256,6 +256,26 @@ failed_listings() {
   done
 }
 
+late_brick() {
+  create_old
+  touch app/{1..20}
+  # Each line of the file 'misses' makes one new client look for a brick on a closed port.
+  mkdir bin
+  cat >bin/glusterfs <<END
+#!/bin/bash
+[ -s misses ] || exec $(command -v glusterfs) "\$@"
+sed -i 1d misses
+exec $(command -v glusterfs) --xlator-option=old-client-0.remote-port=1 "\$@"
+END
+  chmod +x bin/glusterfs
+  seq 9 >misses
+  PATH=$dir/bin:$PATH refuses 'lacks a brick' copy old new
+  echo 1 >misses
+  PATH=$dir/bin:$PATH tool 0 copy old new
+  [ ! -s misses ] || fail "no client has missed a brick"
+  must_match
+}
+
 foreign_targets() {
   create_old
   echo old >app/file
