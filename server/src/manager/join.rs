@@ -135,6 +135,12 @@ impl Node {
             if let Ok(joined) = self.joined().await {
                 return Ok(joined);
             }
+            // The members would not answer a node that they have removed. This one only waits for a leader or for the state,
+            // and a second join would be refused because its token is used. The caller asks again.
+            if !self.peers.look_at_all().await.is_empty() {
+                let cluster = self.credentials.identity().authority().cluster();
+                return Ok(Joined { cluster, name: self.name(), nodes: Vec::new() });
+            }
         }
         let members = addresses.clone();
         let choice = self.addresses.choose(&tokio::task::spawn_blocking(move || resolve_all(&members)).await?);

@@ -199,3 +199,25 @@ fn a_join_survives_the_death_of_either_side() {
         nodes.wait_equal().map(drop)
     });
 }
+
+/// `brickctl` repeats the call until the node knows its leader, which can take long after a join.
+#[test]
+fn a_node_that_has_joined_waits_for_a_leader_instead_of_using_its_token_again() {
+    case(NODES, |case| {
+        let mut nodes = Nodes::cluster(&case.in_memory()?, 3)?;
+        let (leader, new) = (nodes.leader()?, nodes.add(&[])?);
+        let remaining = leader % 3 + 1;
+        let (token, paused) = (nodes.token(remaining)?, [leader, remaining % 3 + 1]);
+        join(&nodes, new, &token)?.ok()?;
+        paused.iter().try_for_each(|node| nodes.pause(*node))?;
+        let audit = nodes.state_dir(new).join("audit.log");
+        let answers = || fs::read_to_string(&audit).map_or(0, |text| text.matches("peer join").count());
+        let before = answers();
+        std::thread::scope(|scope| {
+            let again = scope.spawn(|| join(&nodes, new, &token)?.ok());
+            let waited = eventually("the node has given up once", HEALTHY_TIMEOUT, || answers() > before);
+            paused.iter().try_for_each(|node| nodes.resume(*node))?;
+            again.join().ok().context("the join has panicked")?.and(waited)
+        })
+    });
+}
