@@ -468,6 +468,11 @@ impl<W> Changes<W> {
         self.reports.check_descriptor(handle)
     }
 
+    /// Whether a file still has a descriptor that has lost its locks.
+    pub fn has_lost_locks(&self, file: Gfid) -> bool {
+        self.reports.has_lost_locks(file)
+    }
+
     /// Fails a write with the error of an earlier one.
     pub fn check_write(&mut self, handle: u64) -> Result<(), Errno> {
         self.writes.take_error(handle).map_or_else(|| self.reports.show_late_error(handle), Err)

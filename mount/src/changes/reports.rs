@@ -119,6 +119,10 @@ impl Reports {
         fail_if(self.descriptors.get(&handle).is_some_and(|it| it.has_lost_locks))
     }
 
+    pub fn has_lost_locks(&self, file: Gfid) -> bool {
+        self.by_file.range((file, 0)..=(file, u64::MAX)).any(|(_, handle)| self.check_descriptor(*handle).is_err())
+    }
+
     /// A change of a file from the backlog has failed.
     pub fn fail_file(&mut self, file: Gfid, errno: Errno) {
         self.change_descriptors(file, |_, it| it.late_error = Some(errno));

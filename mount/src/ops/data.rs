@@ -20,6 +20,10 @@ const SMALL_READ_BYTES: u32 = 16 << 10;
 impl Fs {
     /// Writes. It returns when the write is queued, or with its result if the descriptor asks for that.
     pub async fn write(self: &Arc<Self>, caller: Caller, write: Writing) -> Result<u32, Errno> {
+        let descriptor = (write.ino, write.handle);
+        if let Some(database) = self.with(|state| super::journals::needs_lock(state, descriptor)) {
+            Box::pin(self.lock_journal(caller, descriptor, database)).await?;
+        }
         if self.has_writeback()
             && let Some(written) = Box::pin(self.write_private(caller, &write)).await?
         {
@@ -87,8 +91,10 @@ impl Fs {
             let known = (is_cached && !is_busy).then(|| state.read_from_memory(caller, object, at)).flatten();
             Ok::<_, Errno>((object, is_cached, is_busy, known))
         })?;
+        // The locks may be lost while the read waits, and another mount may have changed the data by then.
+        let checked = |data| self.with(|state| state.check_descriptor(handle)).map(|()| data);
         if is_busy {
-            return self.read_beside_writes(caller, (ino, object), at).await;
+            return self.read_beside_writes(caller, (ino, object), at).await.and_then(checked);
         }
         let read = async {
             match known {
@@ -101,7 +107,7 @@ impl Fs {
         };
         // The program's own request goes out before any prefetch.
         let prefetch = async { (is_cached && at.0 == 0).then(|| self.observe(caller, (Action::Read, object), true)) };
-        join(read, prefetch).await.0
+        join(read, prefetch).await.0.and_then(checked)
     }
 
     /// A short read may only mean that the file has not grown yet, but the kernel would take it for the end of the file. So

@@ -22,7 +22,7 @@ use crate::fs::Fs;
 use crate::kernel::Locking;
 use crate::promise::Pending;
 use crate::state::{Answered, State};
-use crate::tables::databases::{Engine, Memory, is_sqlite_shared_range};
+use crate::tables::databases::{Engine, Memory, is_sqlite_shared_range, is_sqlite_writer_range};
 use crate::tables::lock_owners::{GUARD, Role};
 use brickfs_client::volume::Caller;
 use brickfs_common::errno::Errno;
@@ -39,6 +39,8 @@ const RELEASE_TIME: Duration = Duration::from_millis(500);
 enum Step {
     /// An SQLite connection begins to read.
     Connect,
+    /// An SQLite connection begins to write. `ops::journals` needs to know that it has succeeded.
+    Write(Gfid),
     /// A process tries to become the only user of this memory.
     Claim(Gfid, Engine),
     /// A process is about to use this memory.
@@ -54,6 +56,9 @@ fn step_of(state: &State, Locking { ino, handle, owner, range, kind, waits, .. }
     let databases = &state.tables.databases;
     if kind == Some(LockKind::Shared) && is_sqlite_shared_range(range) {
         return (!databases.is_admitted(handle)).then_some(Step::Connect);
+    }
+    if kind == Some(LockKind::Exclusive) && is_sqlite_writer_range(range) {
+        return Some(Step::Write(state.tables.object(ino)?.gfid));
     }
     let memory = databases.memory(ino).filter(|memory| memory.is_presence_byte(range))?;
     let file = state.tables.object(ino)?.gfid;
@@ -143,6 +148,11 @@ impl Fs {
         match self.with(|state| step_of(state, locking)) {
             None => self.set_plain_lock(caller, locking).await,
             Some(Step::Connect) => Box::pin(self.connect(caller, locking)).await,
+            Some(Step::Write(file)) => {
+                Box::pin(self.set_plain_lock(caller, locking)).await?;
+                self.with(|state| state.lock_owners.promote(file, locking.owner, Role::Holder));
+                Ok(())
+            }
             Some(Step::Claim(file, engine)) => {
                 let result = Box::pin(self.claim(caller, locking, (file, engine))).await;
                 let role = if result.is_ok() { Role::Holder } else { Role::Contender };

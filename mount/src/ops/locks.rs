@@ -208,6 +208,7 @@ impl Fs {
     /// Other mounts may hold the locks on these files now, so their open descriptors become unusable.
     pub(crate) fn lose_locks(self: &Arc<Self>, objects: &[ObjectRef]) {
         self.with(|state| {
+            super::journals::fail_journals(state, objects);
             for object in objects {
                 let ino = state.tables.ino(&object.gfid);
                 state.changes.lose_locks(object.gfid);

@@ -5,6 +5,7 @@ mod attrs;
 mod data;
 mod databases;
 mod files;
+mod journals;
 mod listing;
 mod locks;
 mod names;

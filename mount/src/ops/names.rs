@@ -199,6 +199,7 @@ impl Fs {
 
     /// Removes a name of anything but a directory.
     pub async fn unlink(self: &Arc<Self>, caller: Caller, name: (u64, &[u8])) -> Result<(), Errno> {
+        self.with(|state| super::journals::check_removal(state, name))?;
         self.remove(caller, name, |parent, name| Fop::Unlink { parent, name }).await
     }
 

@@ -1,4 +1,5 @@
-//! Recognises the files through which SQLite and LMDB share memory, for `ops::databases`. No I/O.
+//! Recognises the files through which SQLite and LMDB share memory, for `ops::databases`, and SQLite's rollback journals, for
+//! `ops::journals`. No I/O.
 
 use super::ToldFile;
 use brickfs_common::locks::LockRange;
@@ -52,10 +53,22 @@ pub fn is_sqlite_shared_range(range: LockRange) -> bool {
     (range.first(), range.last()) == (0x4000_0002, 0x4000_01ff)
 }
 
+/// Whether an exclusive lock on these bytes of an SQLite database gives the right to change its rollback journal.
+pub fn is_sqlite_writer_range(range: LockRange) -> bool {
+    (range.first(), range.last()) == (0x4000_0001, 0x4000_0001) || is_sqlite_shared_range(range)
+}
+
+/// The name of the SQLite database that a rollback journal with this name would belong to.
+pub fn database_of_journal(name: &[u8]) -> Option<&[u8]> {
+    name.strip_suffix(b"-journal")
+}
+
 /// See the module. It has no more entries than the kernel has inodes and descriptors.
 #[derive(Default)]
 pub struct Databases {
     memories: HashMap<u64, Memory>,
+    /// The directory and the name of each file that may be a rollback journal.
+    journals: HashMap<u64, (u64, Box<[u8]>)>,
     /// The descriptors of SQLite databases that were not in use on another mount at their first lock.
     admitted: HashSet<u64>,
     logged: Option<Instant>,
@@ -65,15 +78,30 @@ impl Databases {
     /// The kernel is told a name of an inode.
     pub fn note_name(&mut self, ino: u64, name: (u64, &[u8])) {
         self.memories.extend(Memory::named(name).map(|memory| (ino, memory)));
+        self.journals.extend(database_of_journal(name.1).map(|_| (ino, (name.0, name.1.into()))));
     }
 
     /// The names to note again after an upgrade. A program may have opened such a file, and not locked it yet.
     pub fn names(&self) -> impl Iterator<Item = ToldFile> {
-        self.memories.iter().map(|(ino, it)| ToldFile { parent: it.directory, ino: *ino, name: Some(it.name.clone()) })
+        let memories = self.memories.iter().map(|(ino, it)| (ino, it.directory, &it.name));
+        let journals = self.journals.iter().map(|(ino, (directory, name))| (ino, *directory, name));
+        memories.chain(journals).map(|(ino, parent, name)| ToldFile { parent, ino: *ino, name: Some(name.clone()) })
     }
 
     pub fn forget(&mut self, ino: u64) {
         self.memories.remove(&ino);
+        self.journals.remove(&ino);
+    }
+
+    /// The directory and the name of the database, if this inode has the name of a rollback journal.
+    pub fn journal(&self, ino: u64) -> Option<(u64, &[u8])> {
+        let (directory, name) = self.journals.get(&ino)?;
+        Some((*directory, database_of_journal(name)?))
+    }
+
+    /// The inodes that have such a name.
+    pub fn journals(&self) -> impl Iterator<Item = u64> {
+        self.journals.keys().copied()
     }
 
     pub fn memory(&self, ino: u64) -> Option<&Memory> {

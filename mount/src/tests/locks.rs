@@ -153,6 +153,18 @@ fn a_descriptor_whose_locks_were_lost_is_of_no_use_any_more() {
 }
 
 #[test]
+fn a_read_that_has_waited_while_the_locks_were_lost_fails() {
+    let rig = Rig::new();
+    let (ino, handle) = rig.open_file(7);
+    rig.locked(ino, handle, OWNER);
+    let read = ask!(rig, read_uncached(ME, (ino, handle), (0, 1)));
+    assert_eq!(rig.waiting(), ["Read"]);
+    rig.fs.lose_locks(&[ObjectRef { gfid: Gfid([7; 16]), home: SetId(0) }]);
+    rig.answer(FopReply { result: Ok(Answer::Data(Bytes::from_static(b"x"))), ..done() });
+    assert_eq!(read.take(), Err(Errno::EIO));
+}
+
+#[test]
 fn beside_a_locked_file_nothing_that_is_told_holds() {
     let rig = Rig::new();
     let (ino, handle) = rig.open_file(7);

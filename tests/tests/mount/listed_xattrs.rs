@@ -53,7 +53,7 @@ fn programs_send_far_fewer_requests_than_there_are_files() {
 }
 
 #[test]
-fn a_directory_of_20000_names_takes_no_request_for_each_name() {
+fn soak_a_directory_of_20000_names_takes_no_request_for_each_name() {
     const FILES: u64 = 20_000;
     case(NEEDS, |case| {
         let counted = Counted { volume: Copies::start(case, 1, 1)? };

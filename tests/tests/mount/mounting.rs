@@ -409,6 +409,16 @@ fn make_install_places_everything_and_uninstall_takes_it_away() {
         make("uninstall")?.ok()?;
         let left = run(Command::new("find").arg(&destination).args(["-not", "-type", "d"]))?.ok()?;
         ensure!(left.is_empty(), "uninstall leaves {left}");
+
+        // The client's package has a program in place of the link.
+        let packaged = [link, destination.join("sbin/mount.brickfs")];
+        packaged.iter().try_for_each(|path| fs::write(path, "packaged").at(path))?;
+        let refused = make("install")?;
+        ensure!(refused.code != Some(0) && refused.stderr.contains("remove the BrickFS packages"), "{refused:?}");
+        make("uninstall")?.ok()?;
+        for path in packaged {
+            ensure!(fs::read_to_string(&path).at(&path)? == "packaged");
+        }
         Ok(())
     });
 }

@@ -114,6 +114,35 @@ fn sqlite_moves_to_another_mount_after_a_stall_and_the_old_one_cannot_write_its_
 }
 
 #[test]
+fn a_connection_that_has_lost_its_locks_cannot_undo_later_commits_through_its_rollback_journal() {
+    case(SQLITE, |case| {
+        lease::shorten();
+        let (_cluster, first, second) = two_mounts(case)?;
+        let (mut stalled, mut moved) = (connect(&first)?, connect(&second)?);
+        stalled.run("create table t(x); insert into t values(1); begin exclusive; select count(*) from t;")?;
+        upgrade(&first)?;
+        first.process()?.signal(Signal::STOP)?;
+        let inserted = moved.run("insert into t select randomblob(3000) from generate_series(1, 30);");
+        first.process()?.signal(Signal::CONT)?;
+        inserted?;
+        // It stands for SQLite's own cleanup, which would remove the journal of the other mount's next transaction.
+        moved.run("begin; insert into t values(2);")?;
+        // A newer connection that only reads must not lift the fence.
+        let mut reader = connect(&first)?;
+        reader.run("begin; select count(*) from t;")?;
+        ensure!(errno(fs::remove_file(first.path().join("db-journal"))) == Some(libc::EIO));
+        reader.kill()?;
+        moved.run("commit;")?;
+
+        ensure!(stalled.run("insert into t values(0); commit;").is_err());
+        ensure!(try_sql(&second, CHECK)?.ok()? == "ok\n32\n");
+        try_sql(&first, "insert into t values(3)")?.ok()?;
+        ensure!(try_sql(&second, CHECK)?.ok()? == "ok\n33\n");
+        Ok(())
+    });
+}
+
+#[test]
 fn sqlite_stays_locked_after_a_restart_of_its_mount_until_its_connections_have_closed() {
     case(SQLITE, |case| {
         let (_cluster, first, second) = two_mounts(case)?;

@@ -83,12 +83,12 @@ fn programs_leave_the_same_trees(case: &Case, sets: usize, replica: usize) -> an
 }
 
 #[test]
-fn programs_leave_the_same_trees_on_one_set_that_fails_over() {
+fn soak_programs_leave_the_same_trees_on_one_set_that_fails_over() {
     case(PROGRAMS, |case| programs_leave_the_same_trees(case, 1, 3));
 }
 
 #[test]
-fn programs_leave_the_same_trees_on_several_sets_of_which_one_restarts() {
+fn soak_programs_leave_the_same_trees_on_several_sets_of_which_one_restarts() {
     case(PROGRAMS, |case| programs_leave_the_same_trees(case, 3, 1));
 }
 
