@@ -10,7 +10,9 @@ use crate::snapshot::report::{SnapshotOrder, SnapshotReport};
 use crate::spares::report::{SpareOrder, SpareReport};
 use crate::state::NodeRole;
 use crate::stop_report::StopReport;
-pub use crate::volume_report::{BrickInfo, BrickReport, OptionValue, VolumeInfo, VolumeStatus, option_values};
+pub use crate::volume_report::{
+    BrickInfo, BrickReport, OptionValue, VolumeInfo, VolumeStatus, option_values, stated_options,
+};
 use brickfs_common::activity::{ActivityReport, MountVersion, View};
 use brickfs_common::cluster::adoption::{AdoptOrder, AdoptionReport};
 use brickfs_common::ids::{ClientId, ClusterId, NodeId};

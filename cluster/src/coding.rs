@@ -5,6 +5,7 @@
 
 use crate::health::ObservedVolume;
 use crate::snapshot::healing::is_working;
+use crate::spares::brick_name;
 use crate::state::VolumeState;
 use brickfs_common::cluster::map::{Incoming, MemberMap, SetMap};
 use brickfs_common::coding::Geometry;
@@ -15,7 +16,7 @@ use brickfs_common::scrub::Statuses;
 use brickfs_common::scrub::damage::Mark;
 use brickfs_common::size_text::size;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The consecutive sets whose bricks keep each other's fragments.
 #[derive(Clone, Copy)]
@@ -52,13 +53,18 @@ impl<'a> Group<'a> {
         self.members().filter(|member| !self.volume.rebuilding.contains_key(&member.brick))
     }
 
+    /// The complete members that are in sync or catching up. A set may drop a failed brick before its node reports the failure.
+    pub fn available(self) -> impl Iterator<Item = &'a MemberMap> {
+        self.complete().filter(move |member| self.is_present(member.brick))
+    }
+
     fn is_present(self, brick: BrickId) -> bool {
         self.sets.iter().any(|set| is_working(set, brick) || set.catching_up.contains(&brick))
     }
 
     /// Whether giving a brick up would leave too few complete ones that are not known to be absent.
     pub fn needs(self, brick: BrickId) -> bool {
-        let others = self.complete().filter(|it| it.brick != brick && self.is_present(it.brick));
+        let others = self.available().filter(|it| it.brick != brick);
         self.complete().any(|it| it.brick == brick) && others.count() < self.geometry.data().into()
     }
 
@@ -100,11 +106,28 @@ impl<'a> Group<'a> {
         reports.flat_map(|status| status.coding.lost.iter().copied()).collect()
     }
 
-    /// How many more bricks it can lose, whichever they are. Names and plain data need a replica of each set.
+    /// The first member on the file system of this one, unless that is the member itself.
+    fn earlier_on_disk(self, statuses: &Statuses, member: &MemberMap) -> Option<&'a MemberMap> {
+        let disk = |member: &MemberMap| Some((member.node, statuses.get(&member.brick)?.device?));
+        let own = disk(member)?;
+        self.members().take_while(|it| it.brick != member.brick).find(|it| disk(it) == Some(own))
+    }
+
+    /// How many more disks it can lose, whichever they are. Names and plain data need a replica of each set.
     fn failures_left(self, observed: &ObservedVolume) -> u8 {
         let is_up = |member: &MemberMap| observed.outage(member).is_none();
         let has_fragments = |member: &&MemberMap| is_up(member) && !self.is_incomplete(&observed.bricks, member);
-        let coded = self.members().filter(has_fragments).count().saturating_sub(self.geometry.data().into());
+        let complete = Vec::from_iter(self.available().filter(has_fragments));
+        let mut on_disk: BTreeMap<BrickId, usize> = BTreeMap::new();
+        for member in &complete {
+            let first = self.earlier_on_disk(&observed.bricks, member).unwrap_or(member);
+            *on_disk.entry(first.brick).or_default() += 1;
+        }
+        // In the worst case, the disks with the most bricks fail first.
+        let mut counts = Vec::from_iter(on_disk.into_values());
+        counts.sort_unstable_by(|one, other| other.cmp(one));
+        let spare = complete.len().saturating_sub(self.geometry.data().into());
+        let coded = (1..=counts.len()).take_while(|lost| counts[..*lost].iter().sum::<usize>() <= spare).count();
         let replicas = |set: &SetMap| set.members.iter().filter(|it| is_up(it) && is_working(set, it.brick)).count();
         self.sets.iter().map(|set| replicas(set).saturating_sub(1)).fold(coded, usize::min) as u8
     }
@@ -163,7 +186,12 @@ impl<'a> Group<'a> {
 pub(crate) fn brick_faults(observed: &ObservedVolume, member: &MemberMap) -> Vec<Fault> {
     let Some(status) = observed.bricks.get(&member.brick) else { return Vec::new() };
     let (coding, reported) = (observed.state.coding, &status.coding);
+    let group = Group::all(&observed.state).find(|group| group.members().any(|it| it.brick == member.brick));
+    let neighbour = group.and_then(|group| group.earlier_on_disk(&observed.bricks, member));
     let faults = [
+        neighbour.filter(|_| coding.is_some_and(|it| it.is_on)).map(|other| {
+            Fault::new(Cause::SharedDisk, format!("it shares its disk with {} of the same group", brick_name(other)))
+        }),
         (observed.state.rebuilding.contains_key(&member.brick) || reported.is_incomplete)
             .then(|| Fault::new(Cause::Rebuilding, "it does not have all its fragments yet")),
         (coding.is_some_and(|it| it.is_on) && reported.has_small_xattrs).then(|| {

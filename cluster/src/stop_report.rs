@@ -22,7 +22,7 @@ pub struct StopReport {
 /// One reason against stopping the node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct StopReason {
-    /// `unconfirmed`, `majority`, `partition`, `unreplicated` or `replicas`.
+    /// `unconfirmed`, `majority`, `partition`, `unreplicated`, `replicas` or `fragments`.
     pub kind: String,
     /// The volume, if the reason concerns a set.
     pub volume: Option<String>,

@@ -7,6 +7,7 @@ use crate::report::NoMajority;
 use crate::set_report::SetReport;
 use crate::snapshot::report::DrainedSet;
 use crate::state::VolumeState;
+use brickfs_common::coding::Coding;
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::snapshot::space::HeldSpace;
 use brickfs_common::volume_spec;
@@ -177,11 +178,26 @@ impl From<&VolumeState> for VolumeInfo {
             coding: volume.coding.filter(|it| it.is_on).map(|it| it.geometry.to_string()),
             generation: volume.map.layout.generation,
             bricks: sets.flat_map(|set| set.members.iter().map(|member| brick_of(set.id, member))).collect(),
-            options: volume.map.options.clone(),
+            options: stated_options(volume),
             mirrors: MirrorRow::list(&volume.mirrors),
             notes: Vec::new(),
         }
     }
+}
+
+/// The options that have been set, including the two that `VolumeState::coding` stores.
+pub fn stated_options(volume: &VolumeState) -> BTreeMap<String, String> {
+    let mut options = volume.map.options.clone();
+    if let Some(Coding { geometry, is_on, idle_ms }) = volume.coding {
+        if is_on {
+            options.insert(volume_spec::CODING.to_owned(), geometry.to_string());
+        }
+        if idle_ms != Coding::IDLE_MS {
+            let idle = volume_spec::format_interval(idle_ms).unwrap_or_else(|| format!("{idle_ms}ms"));
+            options.insert(volume_spec::CODING_IDLE.to_owned(), idle);
+        }
+    }
+    options
 }
 
 /// The values in force of one option or of all.

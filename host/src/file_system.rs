@@ -1,6 +1,7 @@
 //! Finds the settings of a local file system that decide whether it keeps what was synced. Nothing here writes to it.
 
 use crate::mount_table;
+use crate::zfs::Dataset;
 use rustix::fs::{FsWord, major, minor};
 use rustix::ioctl::{Getter, Opcode, ioctl, opcode};
 use std::fs;
@@ -8,7 +9,7 @@ use std::os::fd::{AsFd, AsRawFd as _};
 use std::path::{Path, PathBuf};
 
 /// A setting under which a power loss can lose or damage synced data, whatever `brickd` does.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Hazard {
     /// No system call flushes the disk's cache.
     #[error("its file system is mounted with nobarrier, so a power loss can lose synced data")]
@@ -19,14 +20,48 @@ pub enum Hazard {
     /// Only the fsync of a file on that device flushes its cache, so a flush of the whole brick does not.
     #[error("its file system is mounted with rtdev, so a power loss can lose synced data on the real-time device")]
     RealTimeDevice,
+    /// This ZFS dataset ignores fsync.
+    #[error("its ZFS dataset has sync=disabled, so a power loss can lose synced data: run 'zfs set sync=standard {0}'")]
+    ZfsSyncDisabled(String),
+    /// The intent log of this ZFS pool omits extended attributes, which hold the identity of each file.
+    #[error(
+        "its ZFS pool does not log extended attributes, so a power loss can damage synced files: run 'zpool set \
+         feature@zilsaxattr=enabled {0}', with OpenZFS 2.2 or later"
+    )]
+    ZfsUnloggedXattrs(String),
+    /// A parameter of the ZFS module turns off a part of the intent log, or the flushes of the disks.
+    #[error(
+        "ZFS runs with the module parameter {name}={value}, so a power loss can lose synced data: restore its default"
+    )]
+    ZfsParameter {
+        /// The parameter.
+        name: &'static str,
+        /// Its unsafe value.
+        value: &'static str,
+    },
+    /// The properties of a ZFS dataset cannot be read, for this reason.
+    #[error(
+        "its ZFS properties may be unsafe, and cannot be read ({0}): give brickd /dev/zfs and the commands zfs and zpool"
+    )]
+    ZfsUnknown(String),
 }
 
-/// The first hazard of the file system that holds `dir`. Settings that cannot be read count as safe.
+impl Hazard {
+    /// Whether the message names a mount option. The other messages contain their remedy.
+    pub fn is_mount_option(&self) -> bool {
+        matches!(self, Hazard::NoBarriers | Hazard::UnorderedData | Hazard::RealTimeDevice)
+    }
+}
+
+/// The first hazard of the file system that holds `dir`. Mount options that cannot be read count as safe.
 pub fn hazard(dir: &impl AsFd) -> Option<Hazard> {
+    if let Some(dataset) = Dataset::of(dir) {
+        return dataset.hazard();
+    }
     let device = rustix::fs::fstat(dir).ok()?.st_dev;
     // The mount table omits the defaults that an ext4 has in its superblock.
     let of_ext4 = ext4_file("/proc", device, "options").and_then(|path| fs::read_to_string(path).ok());
-    hazard_in(&of_ext4.or_else(|| mount_options(dir))?, may_cache_writes(device))
+    hazard_in(&of_ext4.or_else(|| Some(mount_of(dir)?.options))?, may_cache_writes(device))
 }
 
 fn hazard_in(options: &str, may_cache_writes: bool) -> Option<Hazard> {
@@ -38,12 +73,12 @@ fn hazard_in(options: &str, may_cache_writes: bool) -> Option<Hazard> {
 }
 
 /// Goes by the mount's ID, because the device number of a btrfs subvolume is not in the mount table.
-fn mount_options(file: &impl AsFd) -> Option<String> {
+pub(crate) fn mount_of(file: &impl AsFd) -> Option<mount_table::Entry> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_fd().as_raw_fd())).ok()?;
     let start = format!("{} ", info.lines().find_map(|line| line.strip_prefix("mnt_id:"))?.trim());
     let table = fs::read("/proc/self/mountinfo").ok()?;
     let line = table.split(|byte| *byte == b'\n').find(|line| line.starts_with(start.as_bytes()))?;
-    mount_table::entries(line).next().map(|mount| mount.options)
+    mount_table::entries(line).next()
 }
 
 fn sysfs_dir(device: u64) -> PathBuf {
@@ -60,7 +95,7 @@ fn device_name(device: u64) -> Option<String> {
     Some(fs::read_link(sysfs_dir(device)).ok()?.file_name()?.to_str()?.to_owned())
 }
 
-fn has_type(file: &impl AsFd, fs_type: FsWord) -> bool {
+pub(crate) fn has_type(file: &impl AsFd, fs_type: FsWord) -> bool {
     rustix::fs::fstatfs(file).is_ok_and(|stat| stat.f_type == fs_type)
 }
 

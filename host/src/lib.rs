@@ -17,3 +17,4 @@ pub mod open_files;
 pub mod page_cache;
 pub mod state_dir;
 pub mod stderr_log;
+pub mod zfs;

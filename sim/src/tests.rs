@@ -286,7 +286,7 @@ fn a_listing_that_omits_unreadable_names_is_found() {
 fn mistakes_in_coding_are_found_by_random_histories_too() {
     for (mistake, known, symptom) in [
         (Mistake::MapsChangedSegment, 9, WRONG_DATA),
-        (Mistake::IgnoresOvertakingPunch, 5, WRONG_DATA),
+        (Mistake::IgnoresOvertakingPunch, 301, WRONG_DATA),
         (Mistake::CodingChangesTimes, 0, IDLE_FILE_CHANGES),
     ] {
         assert_shown(Scenario::coded, known, 0..SEARCHED_SEEDS, |it| mistake.during(|| run(it)), symptom);

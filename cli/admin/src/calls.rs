@@ -73,7 +73,7 @@ async fn send(door: &Door, call: &AdminCall) -> anyhow::Result<AdminResult> {
                 match client.run(request.clone()).await {
                     Ok(reply) => match read_reply(reply.into_inner())? {
                         result if is_finished(&result) => return Ok(result),
-                        _ => anyhow::anyhow!("the node is restarting and does not answer as a member yet"),
+                        _ => anyhow::anyhow!("the node does not answer as a member yet; see 'brickctl cluster status'"),
                     },
                     Err(status) => match door.refusal(&status) {
                         Some(refusal) => bail!("{refusal}"),

@@ -106,7 +106,7 @@ pub fn explain_choice(bricks: &[Brick], report: &mut Report<'_>) {
         let (best, set) = (&replicas[0], replicas[0].set);
         report.note(format_args!("set {set}: reading {}", best.path.display()));
         for brick in &replicas[1..] {
-            let state = if brick.is_current { "is equally recent" } else { "is older" };
+            let state = if brick.is_current { "was in sync with it" } else { "is older" };
             report.note(format_args!("set {set}: {} {state}", brick.path.display()));
         }
         let is_given = |id: &&_| replicas.iter().any(|brick| brick.identity.brick == **id);
@@ -114,9 +114,11 @@ pub fn explain_choice(bricks: &[Brick], report: &mut Report<'_>) {
         if best.is_out_of_sync() {
             report.doubt(&best.path, "it was not in sync, so files may be missing, stale or only partly healed");
         } else if absent > 0 && !best.has("log/alone") {
-            report.note(format_args!(
+            let risk = format!(
                 "set {set} may be stale: it lacks any changes that its other replicas ({absent} not given) made later"
-            ));
+            );
+            // A brick does not know whether its set went on after it had failed or stopped. An image never changes.
+            if best.has("mounted") { report.doubt(&best.path, risk) } else { report.note(risk) }
         }
         if !best.is_closed() {
             report.note(format_args!("set {set} was not shut down cleanly, so unsynced changes may be missing"));

@@ -9,6 +9,7 @@ use brickfs_coding::codec::Assembly;
 use brickfs_coding::map::{self, Segment};
 use brickfs_common::coding::Geometry;
 use brickfs_common::errno::Errno;
+use brickfs_common::ids::SetId;
 use brickfs_store::checksums::offline::Expected;
 use brickfs_store::checksums::{PIECE_BYTES, Verdict};
 use brickfs_store::fragments;
@@ -209,7 +210,11 @@ impl<'a> Copier<'a> {
                 Err(_) if rows.len() > 1 => batches.extend(rows.map(|row| row..row + 1)),
                 Err(_) => {
                     let given = BTreeSet::from_iter(indexes.values().filter(|index| **index != u8::MAX)).len();
+                    let group = |set: SetId| set.0 / geometry.sets_per_group();
+                    let of_group = self.bricks.iter().filter(|brick| group(brick.set) == group(key.set)).count();
+                    let not_given = usize::from(geometry.width()).saturating_sub(of_group);
                     let lacking = usize::from(geometry.data()).saturating_sub(given);
+                    let lacking = if lacking <= not_given { lacking } else { 0 };
                     self.copied.lacking_bricks = self.copied.lacking_bricks.max(lacking);
                     self.copied.undecodable += length;
                     self.note_loss(bytes.start);

@@ -168,7 +168,9 @@ impl<'a> Recovery<'a> {
         }
         let (by_brick, failures) = (copies.iter().map(|copy| (copy.brick, copy)), self.report.summary.failures);
         let mut entries: BTreeMap<OsString, Vec<&Object<'a>>> = BTreeMap::new();
+        let mut listed = Vec::new();
         for (copy, names) in self.ask(by_brick, to, |_, copy| Ok((copy, list(&copy.path)?))) {
+            listed.push(copy.brick);
             let names = names.into_iter().filter(|name| is_wanted(name) && !is_of_brick(copy, name));
             names.for_each(|name| entries.entry(name).or_default().push(copy));
         }
@@ -187,12 +189,24 @@ impl<'a> Recovery<'a> {
         }
         for (name, parents) in entries {
             let to = to.join(&name);
+            self.doubt_if_disputed(&listed, &parents, &to);
             let objects = self.read_all(parents.iter().map(|parent| (parent.brick, parent.path.join(&name))), &to);
             self.restore_name(objects, wanted.get(1..).unwrap_or_default(), &to);
         }
         let absent = wanted.first().map(|name| to.join(name)).filter(|path| path.symlink_metadata().is_err());
         if let Some(path) = absent.filter(|_| self.report.summary.failures == failures) {
             self.report.fail(&path, "the given bricks have no such file or directory");
+        }
+    }
+
+    /// Warns about a name that one of the `listed` replicas of a set has and another lacks. Nothing says which is right.
+    fn doubt_if_disputed(&mut self, listed: &[&Brick], parents: &[&Object<'a>], to: &Path) {
+        for lacking in listed.iter().filter(|brick| parents.iter().all(|it| it.brick.path != brick.path)) {
+            if let Some(holder) = parents.iter().find(|it| it.brick.set == lacking.set) {
+                let (holder, lacking) = (holder.brick.path.display(), lacking.path.display());
+                let reason = "it may have been deleted or renamed, so leave out a brick that is an old copy";
+                return self.report.doubt(to, format_args!("{holder} has it, but {lacking} does not: {reason}"));
+            }
         }
     }
 

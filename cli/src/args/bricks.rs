@@ -15,7 +15,7 @@ pub struct ReplaceBrick {
     /// Cancel a replacement in progress and keep the old brick, or give up a replaced brick that the status names
     #[arg(long, conflicts_with_all = ["new", "force", "no_wait", "no_compare"])]
     pub stop: bool,
-    /// Allow a brick on the root file system or on one with unsafe settings
+    /// Allow a brick on the root file system or on one with unsafe settings; on a dispersed volume, also give up fragments that are still needed
     #[arg(long)]
     pub force: bool,
     /// Return without waiting for the copy; 'volume status' shows its progress
@@ -33,7 +33,7 @@ pub struct ResetBrick {
     pub name: String,
     /// The brick, as NODE:/PATH; any previous contents are moved to .brickfs/former
     pub brick: String,
-    /// Allow a brick on the root file system or on one with unsafe settings
+    /// Allow a brick on the root file system or on one with unsafe settings; on a dispersed volume, also give up fragments that are still needed
     #[arg(long)]
     pub force: bool,
     /// Return without waiting for the copy; 'volume status' shows its progress

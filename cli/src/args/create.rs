@@ -16,11 +16,11 @@ pub struct Create {
     /// Block size of a striped volume, a multiple of 64KiB up to 64MiB; 1MiB if not given
     #[arg(long, value_name = "SIZE", value_parser = brickfs_common::stripes::parse_block_size)]
     pub block_size: Option<u64>,
-    /// Erasure-code the volume in groups of N bricks
-    #[arg(long, value_name = "N", hide = true, conflicts_with_all = ["replica", "stripe", "block_size"])]
+    /// Erasure-code large files over groups of N consecutive bricks on XFS or btrfs (preview)
+    #[arg(long, value_name = "N", conflicts_with_all = ["replica", "stripe", "block_size"])]
     pub disperse: Option<u16>,
-    /// The number of bricks that each group can lose
-    #[arg(long, value_name = "M", hide = true, requires = "disperse")]
+    /// Number of bricks that each group can lose; 1 for 3 or 5 bricks, and 2 for 6 or 10, if not given
+    #[arg(long, value_name = "M", requires = "disperse")]
     pub redundancy: Option<u16>,
     /// Allow bricks on the root file system or on one with unsafe settings (two replicas on one node are never allowed)
     #[arg(long)]

@@ -126,7 +126,6 @@ pub enum Group {
     /// Check clocks, ports, certificates, versions, disks and the kernel, and show how to fix each finding
     Doctor(DoctorArgs),
     /// Restore the files of a volume from its bricks, without a cluster
-    #[command(hide = true)]
     Recover(RecoverArgs),
     /// Manage root file systems for LXC containers, stored once on a volume
     Image(ImageArgs),

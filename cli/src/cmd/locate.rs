@@ -15,9 +15,19 @@ pub fn run(global: &Global, door: &Door, name: &str, path: &str) -> anyhow::Resu
     };
     match global.output {
         Format::Json => print_json(&location)?,
-        Format::Text => write_out(&describe(&location))?,
+        Format::Text => write_out(&(describe(&location) + coding_note(door, name)?))?,
     }
     Ok(if location.pieces.iter().all(|piece| piece.set.is_some()) { Outcome::Fine } else { Outcome::Degraded })
+}
+
+fn coding_note(door: &Door, name: &str) -> anyhow::Result<&'static str> {
+    match call(door, &AdminCall::VolumeInfo { name: name.to_owned() })? {
+        AdminResult::Volume(info) if info.coding.is_some() => {
+            Ok("On the bricks, files have zeros in place of their coded data: read them with 'brickctl recover'.\n")
+        }
+        AdminResult::Volume(_) => Ok(""),
+        other => Err(unexpected(&other)),
+    }
 }
 
 fn describe(location: &Location) -> String {

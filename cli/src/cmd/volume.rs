@@ -13,8 +13,8 @@ use crate::{Outcome, discovery};
 use anyhow::{Context as _, bail};
 use brickfs_admin::{Door, call, unexpected};
 use brickfs_cluster::admin::{AdminCall, AdminResult, OptionValue, VolumeInfo, VolumeStatus};
-use brickfs_cluster::command::coding::CODING;
 use brickfs_common::health::Cause;
+use brickfs_common::volume_spec::CODING;
 
 /// Runs a command of the group.
 pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> {
@@ -54,10 +54,8 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         VolumeCommand::Scrub(order) => return super::scrub::run(global, &door, order),
         VolumeCommand::Set { name, key, value } => {
             ask(AdminCall::VolumeSet { name: name.clone(), key: key.clone(), value: value.clone() })?;
-            if key == CODING {
-                warn_if_too_full_to_thaw(&door, name);
-            }
-            print_done(global, &format!("Option '{key}' of volume '{name}' is set."))?;
+            let thawing = if key == CODING { explain_thawing(&door, name) } else { "" };
+            print_done(global, &format!("Option '{key}' of volume '{name}' is set.{thawing}"))?;
         }
         VolumeCommand::Get { name, key } => {
             options(global, ask(AdminCall::VolumeGet { name: name.clone(), key: key.clone() })?)?;
@@ -78,8 +76,11 @@ pub fn run(global: &Global, command: &VolumeCommand) -> anyhow::Result<Outcome> 
         },
         VolumeCommand::Reset { name, key } => {
             ask(AdminCall::VolumeReset { name: name.clone(), key: key.clone() })?;
-            let what = key.as_ref().map_or("All options except checksums".to_owned(), |key| format!("Option '{key}'"));
-            print_done(global, &format!("{what} of volume '{name}': reset to default."))?;
+            let thawing = if key.as_deref() == Some(CODING) { explain_thawing(&door, name) } else { "" };
+            let what = key
+                .as_ref()
+                .map_or("All options except checksums and coding".to_owned(), |key| format!("Option '{key}'"));
+            print_done(global, &format!("{what} of volume '{name}': reset to default.{thawing}"))?;
         }
     }
     Ok(Outcome::Fine)
@@ -189,11 +190,16 @@ fn volumes_of(result: AdminResult) -> anyhow::Result<Vec<VolumeInfo>> {
     }
 }
 
-/// The option is set in any case, and the status goes on showing the problem.
-fn warn_if_too_full_to_thaw(door: &Door, name: &str) {
+/// Warns if the replicas will not fit, and returns a sentence about what happens now. The option is set in any case, so a status
+/// that cannot be read is no error.
+fn explain_thawing(door: &Door, name: &str) -> &'static str {
     let status = call(door, &AdminCall::VolumeStatus { name: name.to_owned() }).and_then(status_of);
     for problem in status.iter().flat_map(|it| &it.problems).filter(|it| it.cause == Cause::CannotThaw) {
         eprintln!("brickctl: warning: {}: {}", problem.message, problem.fix);
+    }
+    match status.is_ok_and(|status| status.coding.is_some_and(|coding| !coding.on)) {
+        true => " Coding is off, so the coded data is being turned back into replicas, which take more space.",
+        false => "",
     }
 }
 

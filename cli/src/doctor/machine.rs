@@ -98,11 +98,11 @@ fn check_brick(about: &mut About<'_>, brick: &BrickFacts, state: &DirectoryFacts
             "its ext4 has no journal, so a power loss can leave other data in a synced file",
             "stop brickd, unmount the disk, and run 'tune2fs -j' on it",
         ),
-        "xfs" | "ext4" | "tmpfs" | "ramfs" | "" => {}
+        "xfs" | "ext4" | "zfs" | "tmpfs" | "ramfs" | "" => {}
         "btrfs" => check_btrfs(about, disk),
         other => about.warning(
             format!("BrickFS is not tested on {other}"),
-            "use XFS, btrfs or ext4 for bricks; see 'Disks' in docs/install.md",
+            "use XFS, btrfs, ext4 or ZFS for bricks; see 'Disks' in docs/install.md",
         ),
     }
     check_file_system(about, disk);

@@ -1,6 +1,7 @@
 //! Accepts what GlusterFS administrators type from habit. `syntax` translates the command line before clap sees it. The
 //! operands are translated afterwards: `options` the keys and values of volume options, and `hosts` the hosts of bricks.
 
+mod disperse;
 mod hosts;
 mod options;
 mod syntax;

@@ -1,10 +1,10 @@
 //! GlusterFS's names for volume options, and other spellings of their values.
 
 use anyhow::bail;
-use brickfs_cluster::command::coding::{CODING_IDLE, bad_idle};
-use brickfs_common::spelling::parse_duration_ms;
+use brickfs_cluster::command::coding::bad_idle;
 use brickfs_common::volume_spec::{
-    CHECKSUMS, MIN_FREE_DISK, REBALANCE_THROTTLE, SCRUB_INTERVAL, SCRUB_THROTTLE, find_option, respell_value, shorten,
+    CHECKSUMS, CODING_IDLE, MIN_FREE_DISK, REBALANCE_THROTTLE, SCRUB_INTERVAL, SCRUB_THROTTLE, find_option,
+    respell_value, shorten,
 };
 
 /// Rewrites a key and its value. What is not recognised stays as typed, so `brickd` refuses it in the user's own words.
@@ -27,12 +27,11 @@ pub fn respell(key: &mut String, value: Option<&mut String>) -> anyhow::Result<(
         option.key.clone_into(key);
     }
     let Some(value) = value else { return Ok(()) };
-    if key == CODING_IDLE {
-        // The cluster also takes shorter times, which only the simulator should use.
-        let idle_ms = parse_duration_ms(value).filter(|ms| *ms >= 1_000).ok_or_else(|| bad_idle(value))?;
-        *value = format!("{idle_ms}ms");
-    } else if let Some(respelled) = respell_value(key, value) {
-        *value = respelled;
+    match respell_value(key, value) {
+        Some(respelled) => *value = respelled,
+        // The cluster also takes times below a second, which only the simulator should use.
+        None if key == CODING_IDLE => bail!(bad_idle(value)),
+        None => {}
     }
     Ok(())
 }
@@ -61,7 +60,7 @@ mod tests {
             let mut value = typed.to_owned();
             respell(&mut CODING_IDLE.to_owned(), Some(&mut value)).ok().map(|()| value)
         };
-        assert_eq!(["1s", "1.5 min"].map(sent), ["1000ms", "90000ms"].map(|it| Some(it.to_owned())));
+        assert_eq!(["1s", "1.5 min"].map(sent), ["1s", "90s"].map(|it| Some(it.to_owned())));
         assert_eq!(["999ms", "0s", "60", "off"].map(sent), [None, None, None, None]);
     }
 }

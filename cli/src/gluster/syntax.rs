@@ -3,10 +3,9 @@
 //! A keyword is recognised only after the volume's name, where `brickctl`'s own syntax has no valid use for it. So a volume
 //! may be named `replica` or `force`, and no valid command line changes its meaning.
 
+use super::disperse::Keywords;
 use crate::command_line::Typed;
 
-const DISPERSE: &str = "BrickFS has no dispersed (erasure-coded) volumes: use 'replica 3' for redundancy, and add \
-    'stripe N' to spread large files over several replica sets";
 const ARBITER: &str = "BrickFS has no arbiter bricks: a witness node breaks ties for all volumes; join a node that runs \
     'brickd --witness', and create the volume with 'replica 2' and only its data bricks";
 const SPLIT_BRAIN: &str = "BrickFS has no split-brain: a replica set without a quorum blocks instead of diverging; \
@@ -105,12 +104,20 @@ fn translate_option(option: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Moves `replica N`, `stripe N` and `force` to the options, and returns the other words. A brick always contains a colon.
+/// Moves keywords such as `replica N` and `force` to the options, and returns the other words. A brick always contains a colon.
 fn extract_keywords<'a>(command: &str, words: &[&'a str], options: &mut Vec<String>) -> Result<Vec<&'a str>, String> {
-    let (mut others, mut words) = (Vec::new(), words.iter().copied());
+    let (mut others, mut words) = (Vec::new(), words.iter().copied().peekable());
+    let mut disperse = Keywords::default();
     while let Some(word) = words.next() {
         match word {
-            "disperse" | "disperse-data" | "redundancy" => return Err(DISPERSE.to_owned()),
+            "disperse" | "disperse-data" | "redundancy" if command != "create" => {
+                return Err(format!(
+                    "'{word}' belongs to 'volume create': leave it out, and name whole groups of bricks"
+                ));
+            }
+            "disperse" | "disperse-data" | "redundancy" => {
+                disperse.add(word, words.next_if_map(|count| count.parse().map_err(|_| count)))?;
+            }
             "arbiter" | "thin-arbiter" => return Err(ARBITER.to_owned()),
             "stripe" if command != "create" => {
                 return Err("a volume keeps the stripe count that it was created with: leave out 'stripe N'".to_owned());
@@ -132,6 +139,7 @@ fn extract_keywords<'a>(command: &str, words: &[&'a str], options: &mut Vec<Stri
             _ => others.push(word),
         }
     }
+    disperse.append_to(options, others.len())?;
     Ok(others)
 }
 
@@ -172,6 +180,31 @@ mod tests {
         let typed = split("-o json volume create v replica 2 a:/x --block-size 1M stripe 3 b:/x force");
         let meant = split("-o json volume create v --block-size 1M --replica=2 --stripe=3 --force a:/x b:/x");
         assert_eq!(translate(&typed), Ok(meant));
+    }
+
+    #[test]
+    fn every_form_of_the_disperse_keywords_becomes_options() {
+        let create = |words: &str| translate(&split(&format!("volume create v {words} a:/x b:/x c:/x")));
+        for (keywords, options) in [
+            ("disperse 6 redundancy 2", "--disperse=6 --redundancy=2"),
+            ("redundancy 2 disperse-data 4", "--disperse=6 --redundancy=2"),
+            ("disperse 6 disperse-data 4", "--disperse=6 --redundancy=2"),
+            ("disperse 6 disperse-data 4 redundancy 2", "--disperse=6 --redundancy=2"),
+            ("--disperse=6 redundancy 2", "--disperse=6 --redundancy=2"),
+            ("disperse-data 2", "--disperse=3 --redundancy=1"),
+            ("redundancy 1", "--disperse=3 --redundancy=1"),
+            ("disperse", "--disperse=3"),
+        ] {
+            assert_eq!(create(keywords), create(options), "{keywords}");
+        }
+        for (keywords, problem) in [
+            ("disperse 6 disperse-data 4 redundancy 1", "do not add up"),
+            ("disperse-data 4", "do not add up"),
+            ("disperse 3 disperse 6", "twice"),
+            ("disperse 3 redundancy", "needs a count"),
+        ] {
+            assert!(create(keywords).unwrap_err().contains(problem), "{keywords}");
+        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The hidden options `coding` and `coding-idle`, and what other commands may do to an erasure-coded volume.
+//! The options `coding` and `coding-idle`, and what other commands may do to an erasure-coded volume.
 //!
 //! ```text
 //! None ── coding 4+2 ──▶ on ◀── coding 4+2, coding off ──▶ off
@@ -20,16 +20,13 @@ use brickfs_common::coding::{Coding, Geometry};
 use brickfs_common::ids::{BrickId, SetId, VolumeId};
 use brickfs_common::membership::set;
 use brickfs_common::volume_spec::{
-    BadOption, CHECKSUMS, READ_CHECK, ReadCheck, check_option, has_checksums, read_check_of, shorten,
+    BadOption, CHECKSUMS, CODING, CODING_IDLE, OptionKind, READ_CHECK, ReadCheck, check_option, has_checksums,
+    read_check_of, shorten,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-/// The option that takes a geometry, or `off`.
-pub const CODING: &str = "coding";
-/// The option that takes `Coding::idle_ms`.
-pub const CODING_IDLE: &str = "coding-idle";
 /// `brickctl` demands at least a second. Shorter times are for the simulator.
 const IDLE_RANGE_MS: RangeInclusive<u64> = 1..=3_650 * 86_400_000;
 const IDLE_UNITS: [(&str, u64); 5] = [("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
@@ -139,7 +136,8 @@ fn check_dropping(volume: &VolumeState, brick: BrickId) -> Result<(), CodingRefu
     }
 }
 
-/// Runs after every command, and lists the bricks that have entered a set or have got another disk. New groups are empty.
+/// Runs after every command. It lists the bricks that have entered a set or have got another disk; new groups are empty. It also
+/// lowers the quorum of a set that has become whole.
 pub(super) fn follow(old: &ClusterState, new: &mut ClusterState) {
     for (name, volume) in new.volumes.iter_mut().filter(|(_, volume)| volume.coding.is_some()) {
         let Some(before) = old.volumes.get(name).filter(|before| !Arc::ptr_eq(before, volume)) else { continue };
@@ -156,6 +154,7 @@ pub(super) fn follow(old: &ClusterState, new: &mut ClusterState) {
         if rebuilding != volume.rebuilding {
             Arc::make_mut(volume).rebuilding = rebuilding;
         }
+        follow_options(Arc::make_mut(volume));
     }
 }
 
@@ -210,10 +209,15 @@ pub(super) fn check_replacement(
     }
 }
 
-/// What `min-in-sync auto` means, if that is less than usual: the sets stay writable while the group can be read.
-pub(super) fn min_in_sync(coding: Coding) -> Option<u16> {
+/// What `min-in-sync auto` means for a set, if that is less than usual: it stays writable while its group can be read.
+///
+/// A set gets the lower quorum only once it is whole. Until then it may be healing an in-sync replica after a power loss, and
+/// that replica could not serve if it were left alone.
+pub(super) fn min_in_sync(coding: Coding, set: &SetMap) -> Option<u16> {
     let (replicas, parity) = (coding.geometry.replicas(), u16::from(coding.geometry.parity()));
-    Some(replicas - parity).filter(|least| coding.is_on && usize::from(*least) < set::min_in_sync(replicas.into()))
+    let least = replicas - parity;
+    let is_lower = coding.is_on && usize::from(least) < set::min_in_sync(replicas.into());
+    (is_lower && (set.is_whole() || set.least == Some(least))).then_some(least)
 }
 
 fn feature_of_option(key: &str, value: &str) -> Option<Feature> {
@@ -234,8 +238,7 @@ pub(super) fn set_code(state: &mut ClusterState, name: &str, value: &str) -> Res
         follow_options(volume);
         return Ok(());
     }
-    let wanted = "off, or the numbers of data and parity bricks, such as 2+1, 4+1, 4+2, 8+2, 9+3 or 16+4";
-    enable(volume, parse_geometry(value).ok_or_else(|| bad_value(CODING, value, wanted))?)
+    enable(volume, parse_geometry(value).ok_or_else(|| bad_value(CODING, value, OptionKind::CodeOrOff))?)
 }
 
 pub(super) fn create(state: &mut ClusterState, create: &CreateVolume, geometry: Geometry) -> Result<(), Refusal> {
@@ -268,13 +271,18 @@ pub(super) fn set_idle(state: &mut ClusterState, name: &str, value: &str) -> Res
     Ok(())
 }
 
-/// The refusal of a value of `coding-idle`.
-pub fn bad_idle(value: &str) -> BadOption {
-    bad_value(CODING_IDLE, value, "a duration from 1s to 3650d, such as 90s or 5m")
+/// Gives `coding-idle` its default.
+pub(super) fn reset_idle(volume: &mut VolumeState) {
+    volume.coding.iter_mut().for_each(|coding| coding.idle_ms = Coding::IDLE_MS);
 }
 
-fn bad_value(key: &'static str, value: &str, wanted: &str) -> BadOption {
-    BadOption::BadValue { key, value: shorten(value), wanted: wanted.to_owned() }
+/// The refusal of a value of `coding-idle`.
+pub fn bad_idle(value: &str) -> BadOption {
+    bad_value(CODING_IDLE, value, OptionKind::Interval)
+}
+
+fn bad_value(key: &'static str, value: &str, kind: OptionKind) -> BadOption {
+    BadOption::BadValue { key, value: shorten(value), wanted: kind.describe() }
 }
 
 /// Reads `4+2`, or `4+2/CELL_BYTES/SEGMENT_ROWS`, with which tests need less data.

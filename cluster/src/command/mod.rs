@@ -36,6 +36,7 @@ use crate::spares::former;
 use crate::state::{ClusterState, REVOKED_MAX};
 use brickfs_common::ids::{CertSerial, GrantKey, NodeId, VolumeId};
 use brickfs_common::membership::transition::SetChange;
+use brickfs_common::volume_spec::{CODING, CODING_IDLE};
 use brickfs_common::volume_spec::{
     MIN_FREE_DISK, OPTIONS_0_3, READ_CHECK, READ_WITHOUT_LEASE, REBALANCE_THROTTLE, SET_OPTIONS, VOLUME_BRICKS_MAX_V5,
 };
@@ -257,7 +258,9 @@ impl Command {
             Command::SetLockKey(_) | Command::Scrub { .. } | Command::Quota { .. } => 7,
             Command::Snapshot { action, .. } => action.needs_version(),
             Command::Mirror { .. } => brickfs_common::versions::CLUSTER_VERSION_0_5,
-            Command::SetOption { key, .. } if key == coding::CODING || key == coding::CODING_IDLE => {
+            Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
+                if key == CODING || key == CODING_IDLE =>
+            {
                 brickfs_common::versions::CLUSTER_VERSION_0_6
             }
             Command::SetOption { key, .. } | Command::ResetOption { key: Some(key), .. }
@@ -324,8 +327,8 @@ pub fn apply(state: &ClusterState, command: &Command) -> Result<ClusterState, Re
         Command::StopVolume { name } => volume::stop(&mut next, name)?,
         Command::DeleteVolume { name } => volume::delete(&mut next, name)?,
         Command::SetOption { name, key, value } => match key.as_str() {
-            coding::CODING => coding::set_code(&mut next, name, value)?,
-            coding::CODING_IDLE => coding::set_idle(&mut next, name, value)?,
+            CODING => coding::set_code(&mut next, name, value)?,
+            CODING_IDLE => coding::set_idle(&mut next, name, value)?,
             _ => volume::set_option(&mut next, name, key, value)?,
         },
         Command::ResetOption { name, key } => volume::reset_option(&mut next, name, key.as_deref())?,

@@ -186,8 +186,11 @@ fn check_lease_is_free(volume: &VolumeState, key: &str) -> Result<(), Refusal> {
 /// What options say of the sets themselves.
 pub(super) fn follow_options(volume: &mut VolumeState) {
     let least = volume.map.options.get(MIN_IN_SYNC).and_then(|value| volume_spec::parse_min_in_sync(value));
-    let least = least.or_else(|| super::coding::min_in_sync(volume.coding?));
-    for set in volume.map.sets.iter_mut().filter(|set| set.least != least && !set.is_retired()) {
+    for set in volume.map.sets.iter_mut().filter(|set| !set.is_retired()) {
+        let least = least.or_else(|| super::coding::min_in_sync(volume.coding?, set));
+        if set.least == least {
+            continue;
+        }
         let mut next = apply_least(set, least);
         // Who leaves was held before, and so noted: the time is known.
         note_left(set, &mut next, None, 0);
@@ -202,6 +205,8 @@ pub(super) fn reset_option(state: &mut ClusterState, name: &str, key: Option<&st
         Some(CHECKSUMS) => {
             volume.map.options.insert(CHECKSUMS.to_owned(), "on".to_owned());
         }
+        Some(volume_spec::CODING) => return super::coding::set_code(state, name, "off"),
+        Some(volume_spec::CODING_IDLE) => super::coding::reset_idle(volume),
         Some(key) => {
             check_lease_is_free(volume, key)?;
             volume.map.options.remove(volume_spec::find_option(key)?.key);
@@ -212,6 +217,8 @@ pub(super) fn reset_option(state: &mut ClusterState, name: &str, key: Option<&st
             }
             // Resetting all options must not discard the checksums.
             volume.map.options.retain(|key, _| key == CHECKSUMS);
+            // Coding stays on, because the replicas of the coded data may not fit.
+            super::coding::reset_idle(volume);
         }
     }
     follow_options(volume);

@@ -130,9 +130,11 @@ causes! {
     TooFewFragments, "too-few-fragments", Unavailable,
         "bring back the absent bricks of the group, and do not reset or replace them: their fragments are needed";
     FragmentsLost, "fragments-lost", Damaged,
-        "bring back any replaced brick; otherwise restore or delete the files that 'brickctl volume scrub VOLUME status' \
-         lists, and delete the snapshots that have them";
+        "keep any old disks of the group: 'brickctl recover' can read the files from them (see 'When fragments are lost' in \
+         docs/dispersed.md); then restore or delete the files that 'brickctl volume scrub VOLUME status' lists, and delete the \
+         snapshots that have them";
     CannotCode, "cannot-code", Degraded, "move the brick to XFS or btrfs with 'brickctl volume replace-brick'";
+    SharedDisk, "shared-disk", Degraded, "move the brick to a disk of its own with 'brickctl volume replace-brick'";
     CannotThaw, "cannot-thaw", Degraded,
         "set the option 'coding' to the volume's code again before the bricks are full, or delete files, or add bricks";
     CodingUnknown, "coding-unknown", Degraded,

@@ -5,6 +5,7 @@ mod values;
 
 pub use values::*;
 
+use crate::coding::Geometry;
 use crate::spelling::{parse_duration_ms, parse_switch};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -35,6 +36,10 @@ pub const LOCK_RECLAIM: &str = "lock-reclaim";
 pub const CACHE_LEASES: &str = "cache-leases";
 /// The option that says whether bricks keep and verify checksums. New volumes are created with it set to `on`.
 pub const CHECKSUMS: &str = "checksums";
+/// The option that takes an erasure code, or `off`. `VolumeState::coding` stores it.
+pub const CODING: &str = "coding";
+/// The option that takes `Coding::idle_ms`.
+pub const CODING_IDLE: &str = "coding-idle";
 /// The option that says how often a scrub starts by itself.
 pub const SCRUB_INTERVAL: &str = "scrub-interval";
 /// The option that says how much of its time a scrub leaves to applications.
@@ -84,6 +89,10 @@ pub enum OptionKind {
     Milliseconds(u64, u64),
     /// `off`, or a whole number followed by `s`, `m`, `h` or `d`.
     IntervalOrOff,
+    /// The same without `off`.
+    Interval,
+    /// `off`, or an erasure code such as `4+2`.
+    CodeOrOff,
 }
 
 /// One volume option.
@@ -126,6 +135,18 @@ pub const OPTIONS: &[OptionSpec] = &[
         help: "keep checksums of file data, verify reads and repair damage from a replica; on for new volumes",
     },
     OptionSpec {
+        key: CODING,
+        kind: OptionKind::CodeOrOff,
+        default: "off",
+        help: "erasure-code the idle data of large files; off turns coded data back into replicas",
+    },
+    OptionSpec {
+        key: CODING_IDLE,
+        kind: OptionKind::Interval,
+        default: "1m",
+        help: "how long data must be unchanged before it is erasure-coded",
+    },
+    OptionSpec {
         key: "comment",
         kind: OptionKind::Text(COMMENT_MAX_BYTES),
         default: "",
@@ -159,8 +180,8 @@ pub const OPTIONS: &[OptionSpec] = &[
         key: MIN_IN_SYNC,
         kind: OptionKind::CountOrAuto(REPLICA_MAX),
         default: "auto",
-        help: "minimum number of in-sync replicas needed to accept a change; auto is 1 for replica 2, otherwise a \
-             majority",
+        help: "minimum number of in-sync replicas needed to accept a change; auto is 1 for replica 2, the \
+             replica count minus the redundancy with coding, and otherwise a majority",
     },
     OptionSpec {
         key: READ_CHECK,
@@ -259,6 +280,10 @@ impl OptionKind {
             OptionKind::CountOrAuto(max) => format!("auto, or a whole number from 1 to {max}"),
             OptionKind::Milliseconds(from, to) => format!("whole milliseconds from {from}ms to {to}ms"),
             OptionKind::IntervalOrOff => "off, or a duration from 1s to 3650d, such as 12h or 30d".to_owned(),
+            OptionKind::Interval => "a duration from 1s to 3650d, such as 90s or 5m".to_owned(),
+            OptionKind::CodeOrOff => {
+                "off, or the numbers of data and parity bricks, such as 2+1, 4+1, 4+2, 8+2, 9+3 or 16+4".to_owned()
+            }
         }
     }
 
@@ -284,8 +309,9 @@ impl OptionKind {
                 let number = parse_number(value.strip_suffix("ms").unwrap_or(value));
                 number.filter(|ms| (*from..=*to).contains(ms)).map(|ms| format!("{ms}ms"))
             }
-            OptionKind::IntervalOrOff if value == "off" => Some("off".to_owned()),
-            OptionKind::IntervalOrOff => parse_interval_ms(value).and_then(format_interval),
+            OptionKind::IntervalOrOff | OptionKind::CodeOrOff if value == "off" => Some("off".to_owned()),
+            OptionKind::IntervalOrOff | OptionKind::Interval => parse_interval_ms(value).and_then(format_interval),
+            OptionKind::CodeOrOff => Geometry::parse(value).map(|code| code.to_string()),
         }
     }
 }
@@ -295,7 +321,8 @@ fn parse_interval_ms(value: &str) -> Option<u64> {
     INTERVAL_UNITS.iter().find_map(in_unit).filter(|ms| INTERVAL_RANGE_MS.contains(ms))
 }
 
-fn format_interval(ms: u64) -> Option<String> {
+/// A whole number of seconds in the longest unit that fits, such as `90s` or `2h`.
+pub fn format_interval(ms: u64) -> Option<String> {
     let (unit, unit_ms) = INTERVAL_UNITS.iter().find(|(_, unit_ms)| ms.is_multiple_of(*unit_ms))?;
     Some(format!("{}{unit}", ms / unit_ms))
 }
@@ -336,7 +363,8 @@ pub fn respell_value(key: &str, value: &str) -> Option<String> {
     let switch = || parse_switch(&word).ok().map(|is_on| if is_on { "on" } else { "off" }.to_owned());
     let respelled = match kind {
         OptionKind::Text(_) => Some(value.to_owned()),
-        OptionKind::Switch | OptionKind::Choice(_) => switch(),
+        OptionKind::Switch | OptionKind::Choice(_) | OptionKind::CodeOrOff => switch(),
+        OptionKind::Interval => parse_duration_ms(&word).and_then(format_interval),
         OptionKind::Percent(_) | OptionKind::Share => word.strip_suffix('%').map(|number| number.trim_end().to_owned()),
         OptionKind::CountOrAuto(_) => None,
         OptionKind::Milliseconds(..) => parse_duration_ms(&word).map(|ms| ms.to_string()),

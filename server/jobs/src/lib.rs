@@ -138,6 +138,11 @@ impl Job {
         self.with(|entry| entry.meter.set_progress(share, Instant::now()));
     }
 
+    /// Says that the share is no longer known.
+    pub fn forget_progress(&self) {
+        self.set_progress(f64::NAN);
+    }
+
     /// Records that a step has failed. Returns the pause before the next attempt.
     pub fn failed(&self, cause: &str) -> Duration {
         let (pause, is_news) = self.with(|entry| entry.meter.fail(cause, Instant::now()));

@@ -23,7 +23,7 @@ use brickfs_volume::{Slot, Volume};
 use brickfs_volume::{TO_OPEN, replication};
 
 /// Of a slot whose brick was open.
-const WIPED: &str = "its directory was emptied while it was being served";
+const WIPED: &str = "its directory was emptied or rolled back while it was being served";
 
 /// The brick that a map names on a node, and which of its disks.
 fn named(set: &SetMap, node: NodeId) -> Option<(BrickId, u64)> {

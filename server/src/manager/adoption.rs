@@ -177,7 +177,7 @@ impl Plan {
         brick: BrickPath,
     ) -> anyhow::Result<(PathBuf, Plan)> {
         let bricks = std::slice::from_ref(&order.brick);
-        let wanted = Order { name: &order.name, replica: 1, stripe: 1, force: order.force, bricks, is_coded: false };
+        let wanted = Order { name: &order.name, replica: 1, stripe: 1, force: order.force, bricks, code: None };
         create::parse_bricks(state, &wanted)?;
         let found = locate_brick(brick, state, None)?;
         ensure!(found.existing.is_some(), "{} does not exist: is its disk mounted?", found.brick);

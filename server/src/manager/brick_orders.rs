@@ -108,6 +108,11 @@ pub enum BrickOrder {
         /// How many commands made that state.
         applied: u64,
     },
+    /// Test the disks of a volume's bricks, so that the next `Status` shows any that has just failed. Unknown to 0.5.0.
+    TestDisks {
+        /// The volume.
+        volume: VolumeId,
+    },
     /// Waits until a volume's bricks follow a state that is new enough. Answers an `Unsettled` if they do not. Since
     /// cluster version 7.
     Settle {
@@ -217,7 +222,7 @@ impl BrickOrder {
             BrickOrder::Adopt { order, .. } => (!order.check).then(|| format!("adoption of {}", order.brick)),
             BrickOrder::AdoptJob { .. } | BrickOrder::ProbeSpare { .. } | BrickOrder::ProbeFormer(_) => None,
             BrickOrder::MakeAdded(make) => Some(format!("new bricks of volume {}", make.volume)),
-            BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } => None,
+            BrickOrder::CheckComplete { .. } | BrickOrder::Contacts { .. } | BrickOrder::TestDisks { .. } => None,
             BrickOrder::Activity(ActivityOrder::Evict { mount, .. }) => Some(format!("eviction of mount {mount}")),
             BrickOrder::Announce(_) | BrickOrder::ClusterState {} | BrickOrder::Activity(_) => None,
             BrickOrder::Inspect {} | BrickOrder::StoreFinding { .. } => None,

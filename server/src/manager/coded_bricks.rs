@@ -9,6 +9,7 @@ use brickfs_cluster::state::VolumeState;
 use brickfs_common::cluster::map::{MemberMap, SetMap};
 use brickfs_common::coding::Geometry;
 use brickfs_common::errno::Errno;
+use brickfs_host::disks::share_disk;
 use brickfs_store::fragments::check_file_system;
 use brickfs_store::fs::File;
 use std::fmt::Display;
@@ -40,9 +41,23 @@ pub fn refuse_small_xattrs(bricks: impl IntoIterator<Item = (impl Display, bool)
     Ok(())
 }
 
-/// Refuses a new brick of this node if the volume has fragments and the brick could not store them.
-pub fn check_new_brick(volume: &VolumeState, member: &MemberMap) -> anyhow::Result<()> {
-    refuse_small_xattrs([(brick_name(member), volume.coding.is_some() && has_small_xattrs(Path::new(&member.path))?)])
+/// The refusal of two bricks of a group on one disk.
+pub fn refuse_shared_disk(brick: impl Display, other: impl Display) -> anyhow::Result<()> {
+    bail!("brick {brick} is on the same disk as {other} of its group, so both would fail together: use another disk")
+}
+
+/// Refuses a new brick of this node if it could not store its group's fragments, or is on the disk of another set's brick there.
+pub fn check_new_brick(volume: &VolumeState, set: &SetMap, member: &MemberMap, force: bool) -> anyhow::Result<()> {
+    let Some(group) = Group::of(volume, set.id) else { return Ok(()) };
+    let path = Path::new(&member.path);
+    refuse_small_xattrs([(brick_name(member), has_small_xattrs(path)?)])?;
+    let others = group.sets.iter().filter(|it| it.id != set.id).flat_map(SetMap::bricks);
+    for other in others.filter(|it| it.node == member.node && !force) {
+        if share_disk(path, Path::new(&other.path)).context("cannot read the mount table")? {
+            return refuse_shared_disk(brick_name(member), brick_name(other));
+        }
+    }
+    Ok(())
 }
 
 /// Refuses to give up an absent brick without which coded data cannot be restored.

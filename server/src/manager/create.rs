@@ -3,6 +3,7 @@
 
 use crate::manager::CommandId;
 use crate::manager::brick_path::{BrickPath, CheckedBrick, check_brick, check_each_other, parse_brick};
+use crate::manager::coded_bricks;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
 use anyhow::{Context as _, bail};
 use brickfs_cluster::command::{Command, CreateVolume, NewBrick, apply, check_new_volume, check_nodes_of_sets};
@@ -10,6 +11,7 @@ use brickfs_cluster::state::{ClusterState, NodeRole, VolumeState};
 use brickfs_cluster::voters::count_voters;
 use brickfs_common::attr::Timestamp;
 use brickfs_common::cluster::map::MemberMap;
+use brickfs_common::coding::Geometry;
 use brickfs_common::ids::{BrickId, NodeId, VolumeId};
 use brickfs_common::volume_spec::shorten;
 use brickfs_store::format::{BrickIdentity, DOT_DIR, initialise, read_identity};
@@ -31,8 +33,8 @@ pub struct Order<'a> {
     pub force: bool,
     /// The bricks as typed.
     pub bricks: &'a [String],
-    /// The bricks have to store fragments.
-    pub is_coded: bool,
+    /// The erasure code whose fragments the bricks have to store.
+    pub code: Option<Geometry>,
 }
 
 /// A brick that passed the checks of its node.
@@ -111,10 +113,28 @@ pub fn check_here(
     check_each_other(&checked, volume)?;
     let site = |one: &CheckedBrick| {
         let path = one.brick.path.clone();
-        let has_small_xattrs = super::coded_bricks::has_small_xattrs(Path::new(&path))?;
+        let has_small_xattrs = coded_bricks::has_small_xattrs(Path::new(&path))?;
         Ok(Site { node, path, device: one.device, total_bytes: one.total_bytes, has_small_xattrs })
     };
     checked.iter().map(site).collect()
+}
+
+/// Refuses the bricks of new groups if one could not store fragments, or if two of a group are on one file system.
+pub fn check_coded_groups(
+    geometry: Geometry,
+    bricks: &[(NodeId, BrickPath)],
+    sites: &[Site],
+    force: bool,
+) -> anyhow::Result<()> {
+    let bricks = Vec::from_iter(bricks.iter().map(|(_, brick)| brick).zip(sites));
+    coded_bricks::refuse_small_xattrs(bricks.iter().map(|(brick, site)| (brick, site.has_small_xattrs)))?;
+    for group in bricks.chunks(geometry.width().into()).filter(|_| !force) {
+        for (at, (brick, site)) in group.iter().enumerate() {
+            let earlier = group[..at].iter().find(|(_, it)| (it.node, it.device) == (site.node, site.device));
+            earlier.map_or(Ok(()), |(other, _)| coded_bricks::refuse_shared_disk(brick, other))?;
+        }
+    }
+    Ok(())
 }
 
 /// Decides weights and ids of the bricks. Bricks that share a disk share its capacity. The volume has the id of its
@@ -295,7 +315,7 @@ mod tests {
     }
 
     fn prepare(records: &Records, bricks: &[String]) -> anyhow::Result<CreateVolume> {
-        let order = Order { name: "demo", replica: 1, stripe: 1, force: true, bricks, is_coded: false };
+        let order = Order { name: "demo", replica: 1, stripe: 1, force: true, bricks, code: None };
         let parsed = parse_bricks(&state(), &order)?.into_iter().map(|(_, brick)| brick).collect();
         let sites = check_here(&state(), NODE, order.name, order.force, parsed)?;
         let create = decide(&[1; 16], &order, &sites);

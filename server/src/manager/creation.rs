@@ -68,10 +68,8 @@ impl Manager {
     ) -> anyhow::Result<(CreateVolume, BTreeSet<NodeId>)> {
         let parsed = create::parse_bricks(state, order)?;
         let sites = self.check_sites(state, order.name, order.force, &parsed)?;
-        if order.is_coded {
-            super::coded_bricks::refuse_small_xattrs(
-                parsed.iter().zip(&sites).map(|((_, it), site)| (it, site.has_small_xattrs)),
-            )?;
+        if let Some(geometry) = order.code {
+            create::check_coded_groups(geometry, &parsed, &sites, order.force)?;
         }
         let nodes: BTreeSet<NodeId> = sites.iter().map(|site| site.node).collect();
         let create = create::decide(id, order, &sites);

@@ -19,6 +19,8 @@ pub(super) fn create(
     (disperse, redundancy): (u16, Option<u16>),
     force: bool,
 ) -> anyhow::Result<()> {
+    // A mistyped keyword would otherwise be counted as a brick.
+    bricks.iter().try_for_each(|text| parse_brick(text).map(drop))?;
     let geometry = Geometry::of_group(disperse, redundancy).map_err(|why| anyhow!(why))?;
     check_count(name, geometry, bricks.len())?;
     let bricks = arranged(geometry, bricks);
@@ -34,7 +36,7 @@ pub(super) fn create(
             );
         }
     }
-    let order = Order { name, replica: geometry.replicas(), stripe: 1, force, bricks: &bricks, is_coded: true };
+    let order = Order { name, replica: geometry.replicas(), stripe: 1, force, bricks: &bricks, code: Some(geometry) };
     manager.create(id, &order, |create: CreateVolume| Command::CreateDispersed { create, geometry })
 }
 

@@ -93,11 +93,11 @@ pub use spares::leader::use_spares;
 
 use crate::brick::host::Host;
 use anyhow::{anyhow, bail};
-use brickfs_cluster::admin::{AdminCall, AdminResult, VolumeInfo, option_values};
-use brickfs_cluster::command::coding::CODING;
+use brickfs_cluster::admin::{AdminCall, AdminResult, VolumeInfo, option_values, stated_options};
 use brickfs_cluster::command::{Command, CreateVolume, check_block_size};
 use brickfs_cluster::state::NodeRole;
 use brickfs_common::ids::{NodeId, VolumeId};
+use brickfs_common::volume_spec::CODING;
 use brickfs_common::volume_spec::shorten;
 use bricks::Bricks;
 use health::Purpose;
@@ -182,7 +182,7 @@ impl Manager {
             AdminCall::VolumeCreate { name, replica, stripe, block_bytes, force, bricks } => {
                 block_bytes.map_or(Ok(()), |bytes| check_block_size(*stripe, bytes))?;
                 let order =
-                    create::Order { name, replica: *replica, stripe: *stripe, force: *force, bricks, is_coded: false };
+                    create::Order { name, replica: *replica, stripe: *stripe, force: *force, bricks, code: None };
                 self.create(&id, &order, |create| match *block_bytes {
                     Some(block_bytes) => Command::CreateWithBlockSize { create, block_bytes },
                     None => Command::CreateVolume(create),
@@ -388,7 +388,7 @@ impl Manager {
                 resize::survey::run(self, job, &SurveyOrder { name: &name, replica, bricks: &bricks, is_force })?,
             ),
             AdminCall::VolumeGet { name, key } => {
-                AdminResult::Options(option_values(&self.volume(&name)?.map.options, key.as_deref())?)
+                AdminResult::Options(option_values(&stated_options(&*self.volume(&name)?), key.as_deref())?)
             }
             AdminCall::VolumeStop { .. } | AdminCall::VolumeDelete { .. } => AdminResult::Done {},
             AdminCall::ClientRemove { .. } => AdminResult::Done {},

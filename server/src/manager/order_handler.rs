@@ -106,6 +106,9 @@ impl Manager {
                 self.bricks.follow_for(&*self.state_of(applied)?, volume);
                 serde_json::to_vec(&self.bricks.host().store_checksums(volume))?
             }
+            BrickOrder::TestDisks { volume } => {
+                serde_json::to_vec(&self.bricks.host().test_disks(volume, super::stopping::DISK_TEST_TIMEOUT)?)?
+            }
             BrickOrder::Status { volume, applied } => {
                 self.bricks.follow_for(&*self.state_of(applied)?, volume);
                 serde_json::to_vec(&health::bricks_here(self, &*self.state()?, volume))?

@@ -264,7 +264,7 @@ pub fn make_one(
     let volume = next.volume_by_id(replace.old.volume).context("the volume is gone")?;
     let place = volume.map.sets.iter().find_map(|set| Some((set, set.member(replace.new.brick)?)));
     let (set, member) = place.context("the new brick is not in the new state")?;
-    coded_bricks::check_new_brick(volume, member)?;
+    coded_bricks::check_new_brick(volume, set, member, force)?;
     let old_mode = checked.existing.map(|(mode, _)| mode);
     let bricks = vec![PendingBrick { path: member.path.clone().into(), old_mode }];
     let brick = Some(replace.new.brick);
@@ -295,7 +295,7 @@ pub fn make_ready(
     let own = BrickIdentity::of(&volume.map, set, member);
     // The former disk may still be open below the new one.
     anchors::bypass(Path::new(&member.path), || {
-        coded_bricks::check_new_brick(volume, member)?;
+        coded_bricks::check_new_brick(volume, set, member, force)?;
         prepare_disk(state, member, own, made_ms, force)
     })
 }

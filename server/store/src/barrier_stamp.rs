@@ -38,9 +38,9 @@ pub fn is_behind(dot_dir: &Path, run: u64, logged: Position) -> bool {
 
 /// Begins the stamp of a new process. A full brick must still open, so it goes without one.
 pub fn begin(dot_dir: &Path, run: u64, logged: Position) {
-    // Data cannot overtake metadata on btrfs, and a full one could neither raise nor remove the stamp.
-    let is_btrfs = |dir| fs::fstatfs(&dir).is_ok_and(|it| it.f_type == libc::BTRFS_SUPER_MAGIC);
-    if !fs::File::open(dot_dir).is_ok_and(is_btrfs) {
+    // Data cannot overtake metadata on btrfs or ZFS, and a full one could neither raise nor remove the stamp.
+    let is_btrfs = |dir: &fs::File| fs::fstatfs(dir).is_ok_and(|it| it.f_type == libc::BTRFS_SUPER_MAGIC);
+    if !fs::File::open(dot_dir).is_ok_and(|dir| is_btrfs(&dir) || dir.is_on_zfs()) {
         write(dot_dir, run, logged).ok();
     }
 }

@@ -99,7 +99,7 @@ pub enum Blocks {
     Reserved,
     /// Blocks that are overwritten in place.
     Own,
-    /// Blocks that the write replaces with new ones: shared ones on XFS, and all written ones on btrfs.
+    /// Blocks that the write replaces with new ones: shared ones on XFS, and all written ones on btrfs and ZFS.
     CopyOnWrite,
     /// A hole, or the end of the file.
     Missing,

@@ -10,15 +10,19 @@ use std::path::Path;
 /// A test in a directory that holds the files `a` and `b`. An error means that the feature is missing.
 type Probe = fn(&File, &Path) -> Result<(), Errno>;
 
+const XATTRS: &str = "trusted.* extended attributes";
+const SYMLINK_XATTRS: &str = "symbolic links with extended attributes";
+const ACLS: &str = "POSIX ACLs";
+const CASE: &str = "case-sensitive names";
+const BYTES: &str = "names of 255 arbitrary bytes";
+
 const PROBES: [(&str, Probe); 9] = [
-    ("trusted.* extended attributes", |_, path| set_xattr(&path.join("a"))),
+    (XATTRS, |_, path| set_xattr(&path.join("a"))),
     ("hard links", |dir, _| fs::linkat(dir, "a", dir, "link")),
-    ("symbolic links with extended attributes", |dir, path| {
-        fs::symlinkat(dir, "symlink", b"a").and_then(|()| set_xattr(&path.join("symlink")))
-    }),
-    ("POSIX ACLs", |_, path| fs::lsetxattr(path.join("a"), "system.posix_acl_access", &acl())),
-    ("case-sensitive names", |dir, _| create(dir, b"A")),
-    ("names of 255 arbitrary bytes", |dir, _| create(dir, &[0xff; 255])),
+    (SYMLINK_XATTRS, |dir, path| fs::symlinkat(dir, "symlink", b"a").and_then(|()| set_xattr(&path.join("symlink")))),
+    (ACLS, |_, path| fs::lsetxattr(path.join("a"), "system.posix_acl_access", &acl())),
+    (CASE, |dir, _| create(dir, b"A")),
+    (BYTES, |dir, _| create(dir, &[0xff; 255])),
     ("timestamps in nanoseconds", keeps_nanoseconds),
     ("the flags of renameat2", |dir, _| {
         fs::renameat_with(dir, "a", dir, "b", RenameFlags::EXCHANGE)?;
@@ -33,10 +37,12 @@ pub fn check(tmp: &Path) -> anyhow::Result<()> {
     let cannot_write = || format!("cannot write to {}", tmp.display());
     let dir = fs::create_dir(&path).and_then(|()| File::open(&path)).with_context(cannot_write)?;
     create(&dir, b"a").and_then(|()| create(&dir, b"b")).with_context(cannot_write)?;
-    let mut missing = Vec::new();
+    let (mut missing, dir_is_on_zfs) = (Vec::new(), dir.is_on_zfs());
     for (feature, probe) in PROBES {
         match probe(&dir, &path) {
             Ok(()) => {}
+            // With utf8only, ZFS answers EILSEQ, which `fs` takes for an error of the disk.
+            Err(Errno::IO) if dir_is_on_zfs && feature == BYTES => missing.push(feature),
             Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::IO | Errno::ROFS)) => {
                 return Err(error).with_context(cannot_write);
             }
@@ -44,6 +50,10 @@ pub fn check(tmp: &Path) -> anyhow::Result<()> {
         }
     }
     fs::remove_tree(&path).with_context(cannot_write)?;
+    if !missing.is_empty() && dir_is_on_zfs {
+        let advice = Vec::from_iter(missing.iter().map(|feature| format!("{feature} ({})", zfs_remedy(feature))));
+        bail!("the ZFS dataset does not support {}", advice.join(", "));
+    }
     if !missing.is_empty() {
         bail!(
             "the file system does not support {}: run brickd as root, and use XFS, ext4 or btrfs with default options",
@@ -51,6 +61,16 @@ pub fn check(tmp: &Path) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+fn zfs_remedy(feature: &str) -> &'static str {
+    match feature {
+        ACLS => "set acltype=posixacl",
+        CASE => "create a dataset with casesensitivity=sensitive",
+        BYTES => "create a dataset with utf8only=off and normalization=none",
+        XATTRS | SYMLINK_XATTRS => "set xattr=sa, and run brickd as root",
+        _ => "use OpenZFS 2.2 or later, and Linux 5.6 or later",
+    }
 }
 
 fn create(dir: &File, name: &[u8]) -> Result<(), Errno> {

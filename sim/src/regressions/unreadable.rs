@@ -288,3 +288,24 @@ fn flag_as_stand_in(stage: &Stage, path: &str) {
         fs::lsetxattr(&path, META_XATTR, &Meta { flags: IS_STAND_IN, ..meta }.encode()).unwrap();
     });
 }
+
+#[test]
+fn an_unreadable_inode_counts_as_a_difference_only_if_its_disk_works() {
+    for failure in [None, Some(Failure::Changes)] {
+        play_unchecked(volume(1, 3), |stage| {
+            let file = stage.find((fill(stage), "a")).unwrap();
+            let promotions = stage.lose(body!(Membership(_, SetChange::PromotePrimary { .. })));
+            stage.restart(0);
+            until_whole(stage);
+            stage.cluster.rules.end(promotions, false);
+            assert_eq!(stage.primary(0), 0);
+            bad_inode(stage, "d/a");
+            stage.fail_disk(0, 0, failure);
+            // A request would test the disk after its error. Background jobs only read.
+            let volume = stage.process(0).server().unwrap().volume;
+            assert!(volume.lock().brick(SET).unwrap().store().meta(&file.gfid).is_err());
+            stage.sleep(3_000);
+            assert_eq!(crate::cluster::lock(&stage.cluster.stored_findings).is_empty(), failure.is_some());
+        });
+    }
+}

@@ -2,6 +2,7 @@
 
 use super::coding::{ROW, ROWS, Sample, coded_volume};
 use super::support::*;
+use crate::cluster::Event;
 use crate::disk::content::Corruption::FlippedByte;
 use crate::oracle::coding::{coded_rows, fragments_on, unrest};
 use crate::workload::coded::model::pattern;
@@ -321,6 +322,31 @@ fn a_write_to_a_full_set_waits_for_a_coder_that_is_about_to_start() {
             write_segment(3);
             fill_set(stage, None);
             stage.command(crate::manager::option("coding-idle", "100ms"));
+        });
+    }
+}
+
+#[test]
+fn the_fragments_that_an_absent_replica_refers_to_stay_until_it_returns_or_the_disks_fill() {
+    for is_full in [false, true] {
+        play(coded_volume("2+1"), |stage| {
+            let mut sample = Sample::coded(stage);
+            stage.kill(2);
+            stage.until(|| stage.in_sync(0).len() == 2);
+            sample.data = pattern(2, ROWS * ROW);
+            stage.run(write_sync(sample.file, 0, &sample.data));
+            stage.sleep(20_000);
+            assert_eq!(stage.cluster.counted(Event::FragmentCollected), 0);
+            match is_full {
+                true => fill_set(stage, Some(RESERVE_BYTES + ROW as u64)),
+                false => stage.boot(2),
+            }
+            stage.until(|| stage.cluster.counted(Event::FragmentCollected) > 0);
+            if is_full {
+                fill_set(stage, None);
+                stage.boot(2);
+            }
+            sample.check();
         });
     }
 }

@@ -10,9 +10,10 @@ use crate::oracle::coding::{self, Harm};
 use crate::workload::coded::disks;
 use brickfs_cluster::command::{BrickAt, ChangeSet, Command, SetAt};
 use brickfs_common::coding::BrickCoding;
-use brickfs_common::jobs::JobKind;
+use brickfs_common::jobs::{JobKind, JobStatus};
 use brickfs_common::membership::set::LeaveReason;
 use brickfs_common::membership::transition::SetChange;
+use brickfs_common::scrub::ScrubAction;
 use brickfs_volume::coding::Ask;
 
 fn is_rebuilt(stage: &Stage) -> bool {
@@ -31,6 +32,12 @@ fn status(stage: &Stage, node: usize) -> BrickCoding {
         return BrickCoding::default();
     };
     server.volume.lock().bricks().next().map(|engine| brickfs_set::coding::describe(engine)).unwrap_or_default()
+}
+
+fn rebuild_job(stage: &Stage, node: usize) -> Option<JobStatus> {
+    let server = stage.cluster.nodes[node].process()?.server()?;
+    let jobs = server.volume.lock().bricks().next()?.jobs().list();
+    jobs.into_iter().find(|job| job.kind == JobKind::Rebuild && job.subject.is_empty())
 }
 
 fn lost_count(stage: &Stage) -> usize {
@@ -218,6 +225,7 @@ fn a_rebuild_also_waits_for_a_fragment_that_only_a_snapshot_needs() {
         swap_disk(stage, 2);
         stage.sleep(60_000);
         assert!(stage.hits(reads) > 2 && !stage.cluster.manager.volume().rebuilding.is_empty());
+        assert_eq!(rebuild_job(stage, 2).unwrap().done_ppm, None, "a rebuild that waits must not look complete");
         stage.discard(reads);
         stage.until(|| is_rebuilt(stage));
         assert!(coding::fragments_on(&stage.cluster, (2, SetId(0))) == [attempt]);
@@ -233,6 +241,24 @@ fn the_files_that_a_reset_has_set_aside_keep_their_fragments() {
         stage.run(unlink(sample.entry));
         stage.sleep(40_000);
         assert_eq!(stage.cluster.counted(Event::FragmentCollected), 0);
+        let former = brick_path(2, 0).join(".brickfs/former");
+        stage.cluster.nodes[2].disks.as_operator(|| brickfs_store::fs::remove_tree(former)).unwrap();
+    });
+}
+
+#[test]
+fn lost_data_is_not_reported_once_only_a_file_that_is_set_aside_has_it() {
+    play(coded_volume("2+1"), |stage| {
+        let (sample, map) = (Sample::coded(stage), stage.map());
+        stage.command(Command::RenewBrick(BrickAt { volume: map.id, brick: map.sets[0].members[2].brick, now_ms: 0 }));
+        stage.until(|| is_rebuilt(stage));
+        sample.harm(0..2, Harm::Deleted);
+        stage.block_on(disks::scrub(&stage.cluster));
+        assert_eq!(lost_count(stage), 2);
+        stage.run(unlink(sample.entry));
+        stage.until(|| lost_count(stage) == 0);
+        stage.block_on(disks::scrub(&stage.cluster));
+        assert_eq!(lost_count(stage), 0);
         let former = brick_path(2, 0).join(".brickfs/former");
         stage.cluster.nodes[2].disks.as_operator(|| brickfs_store::fs::remove_tree(former)).unwrap();
     });
@@ -294,16 +320,40 @@ fn a_rebuild_that_has_passed_one_of_two_sets_is_half_done() {
             matches!(it.body, Body::Peer(_, PeerCall::Fragment(call)) if matches!(call.ask, Ask::List(SetId(1), _)))
         });
         swap_disk(stage, 4);
-        let done_ppm = || {
-            let server = stage.cluster.nodes[4].process()?.server()?;
-            let jobs = server.volume.lock().brick(SetId(1))?.jobs().list();
-            jobs.iter().find(|job| job.kind == JobKind::Rebuild && job.subject.is_empty())?.done_ppm
-        };
         stage.until_caught(second_set);
-        assert_eq!(done_ppm(), Some(500_000));
+        assert_eq!(rebuild_job(stage, 4).unwrap().done_ppm, Some(500_000));
         stage.release(second_set);
         stage.until(|| is_rebuilt(stage));
         sample.check();
+    });
+}
+
+#[test]
+fn a_scrub_does_not_pass_over_a_row_map_for_lack_of_memory() {
+    play(coded_volume("2+1"), |stage| {
+        let sample = Sample::coded(stage);
+        sample.harm(0..3, Harm::Deleted);
+        let disks = &stage.cluster.nodes[1].disks;
+        disks.lock().error_code = Some(Errno::ENOMEM);
+        disks.lock().damage_xattrs(sample.file.home, sample.entry.1);
+        // The restart empties the caches, so the file's record has to be read from the disk.
+        stage.restart(1);
+        stage.until(|| is_rebuilt(stage));
+        let (name, action) = (stage.map().name.clone(), ScrubAction::Start);
+        stage.command(Command::Scrub { name, action, seen: None, now_ms: 1 });
+        let pass = stage.cluster.manager.volume().scrub.unwrap().started_ms;
+        let is_done = || {
+            let server = stage.process(1).server().unwrap();
+            brickfs_volume::coding::scrub(&server.volume, SetId(0), pass).unwrap().is_done
+        };
+        assert!(!is_done());
+        stage.sleep(10_000);
+        assert!(!is_done());
+        disks.lock().repair_metadata();
+        stage.until(is_done);
+        assert_eq!(status(stage, 1).lost_count, 1);
+        stage.run(unlink(sample.entry));
+        stage.until(|| lost_count(stage) == 0);
     });
 }
 

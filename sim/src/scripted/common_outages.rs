@@ -124,6 +124,21 @@ fn a_replica_that_has_served_after_its_heal_is_not_partly_healed() {
     });
 }
 
+#[test] // R4
+fn a_backup_makes_its_heal_durable_without_waiting_for_a_barrier() {
+    play(volume(1, 2), |stage| {
+        set_minimum(stage, "2");
+        let file = stage.create((ROOT, "file"));
+        stage.run(write_sync(file, 0, b"synced"));
+        stage.lose_power(1, Kept::Nothing);
+        stage.boot(1);
+        stage.run(write(file, 6, b"!"));
+        stage.sleep(500);
+        let marker = crate::disk::brick_path(1, 0).join(".brickfs/torn");
+        assert!(!stage.cluster.nodes[1].disks.as_operator(|| brickfs_store::fs::exists(&marker)).unwrap());
+    });
+}
+
 fn set_minimum(stage: &Stage, value: &str) {
     let (name, key) = (stage.map().name.clone(), "min-in-sync".to_owned());
     stage.command(Command::SetOption { name, key, value: value.to_owned() });

@@ -1,13 +1,16 @@
 //! The steps of a comparison are bounded, and their cost per name, object and byte does not grow with the brick.
 
 use super::support::*;
+use crate::disk::Failure;
 use brickfs_common::jobs::{JobKind, JobStatus};
 use brickfs_replication::heal::portion::{compare_digests, compare_portions};
 use brickfs_replication::key::Key;
 use brickfs_set::Stop;
 use brickfs_set::replication::comparison::{Ask, Purpose, Reply, SessionId};
 use brickfs_set::replication::inspect::{Answer, Question, answer_heal};
+use brickfs_set::replication::ordered_query;
 use brickfs_store::walker::Walker;
+use std::time::Duration;
 
 fn try_step(stage: &Stage, node: usize, ask: Ask) -> Result<Reply, Stop> {
     let (volume, brick) = (stage.process(node).server().unwrap().volume, stage.map().sets[0].members[node].brick);
@@ -136,4 +139,30 @@ fn the_job_shows_why_its_steps_fail_and_ends_without_its_coordinator() {
         stage.sleep(95_000);
         assert_eq!(jobs(stage), []);
     });
+}
+
+#[test]
+fn a_disk_that_dies_during_a_comparison_leaves_its_set_instead_of_differing() {
+    for node in [0, 2] {
+        play(volume(1, 3), |stage| {
+            let file = stage.create((ROOT, "file"));
+            stage.run(write_sync(file, 0, b"data"));
+            stage.rest();
+            stage.fail_disk(node, 0, Some(Failure::AllReads));
+            let keys = vec![Key::Data { gfid: file.gfid, start: 0, end: 4096 }];
+            let ask = || {
+                let primary = stage.process(stage.primary(0)).server().unwrap().volume;
+                stage.block_on(ordered_query::ask(&primary, file.home, keys.clone(), Duration::from_secs(5)))
+            };
+            let answers = ask().unwrap_or_else(|_| {
+                stage.until(|| stage.primary(0) != node);
+                stage.run(write(file, 4096, b"more"));
+                ask().unwrap()
+            });
+            assert_eq!(answers.len(), 2);
+            assert_eq!(answers[0].1, answers[1].1);
+            stage.fail_disk(node, 0, None);
+            stage.restart(node);
+        });
+    }
 }

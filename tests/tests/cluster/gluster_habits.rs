@@ -277,7 +277,7 @@ fn options_take_gluster_names_and_other_spellings_of_values() {
 fn what_has_no_equivalent_names_the_brickfs_way() {
     case(&[], |case| {
         for (line, way) in [
-            ("volume create v disperse 3 redundancy 1 a:/b b:/b c:/b", "replica 3"),
+            ("volume add-brick v disperse 3 a:/b b:/b c:/b", "whole groups"),
             ("volume create v replica 3 arbiter 1 a:/b b:/b c:/b", "brickd --witness"),
             ("volume add-brick v replica 3 arbiter 1 c:/b", "brickd --witness"),
             ("volume heal v info split-brain", "no split-brain"),

@@ -95,7 +95,7 @@ fn a_host_that_wakes_after_a_takeover_cannot_change_a_layer_file() {
 }
 
 #[test]
-fn a_host_that_wakes_after_a_takeover_cannot_change_a_striped_layer_file() {
+fn soak_a_host_that_wakes_after_a_takeover_cannot_change_a_striped_layer_file() {
     case(LXC, |case| take_over_during_writes(case, 3, &["--stripe", "2", "--block-size", "64KiB"]));
 }
 

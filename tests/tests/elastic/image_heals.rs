@@ -91,7 +91,7 @@ fn snapshots_outlast_the_reset_of_both_bricks_and_share_their_data_on_xfs() {
 }
 
 #[test]
-fn snapshots_outlast_the_reset_of_both_bricks_and_share_their_data_on_btrfs() {
+fn soak_snapshots_outlast_the_reset_of_both_bricks_and_share_their_data_on_btrfs() {
     reset_both_bricks(Kind::Btrfs);
 }
 

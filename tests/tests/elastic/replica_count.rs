@@ -140,7 +140,7 @@ fn a_volume_in_use_goes_from_two_replicas_to_three_and_back_while_nodes_die() {
 }
 
 #[test]
-fn a_volume_goes_from_one_replica_to_two_then_to_one_then_to_three() {
+fn soak_a_volume_goes_from_one_replica_to_two_then_to_one_then_to_three() {
     case(NEEDS, |case| {
         let mut site = Site::start(case, 1)?;
         let mount = site.0.mount(1, "m")?;

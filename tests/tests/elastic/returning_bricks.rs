@@ -91,7 +91,7 @@ fn return_during_refill(case: &Case, begin_refill: fn(&Site) -> anyhow::Result<(
 }
 
 #[test]
-fn the_old_brick_returns_while_a_spare_on_its_node_is_filled() {
+fn soak_the_old_brick_returns_while_a_spare_on_its_node_is_filled() {
     case(LOOP_MOUNT, |case| {
         return_during_refill(case, |site| {
             site.run(&["spare", "add", &site.new, "--force"])?;

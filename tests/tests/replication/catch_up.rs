@@ -184,7 +184,7 @@ fn jostle(root: &Path, round: usize) -> anyhow::Result<()> {
 }
 
 #[test]
-fn it_is_killed_again_while_three_mounts_fight_over_names() {
+fn soak_it_is_killed_again_while_three_mounts_fight_over_names() {
     case(MOUNT, |case| run_under_kills(case, 3, jostle));
 }
 

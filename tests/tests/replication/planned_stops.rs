@@ -5,7 +5,8 @@ use brickfs_tests::case::{case, say};
 use brickfs_tests::copies::{Copies, VOLUME};
 use brickfs_tests::eventually::{eventually, eventually_ok};
 use brickfs_tests::locks::{self, Lock, is_refused};
-use brickfs_tests::needs::{MOUNT, Need};
+use brickfs_tests::loop_fs::{Kind, LoopFs};
+use brickfs_tests::needs::{LOOP_MOUNT, MOUNT, Need};
 use brickfs_tests::nodes::{HEALTHY_TIMEOUT, Nodes, name_of};
 use brickfs_tests::site::Site;
 use brickfs_tests::workers::{Workers, all_is_there};
@@ -236,6 +237,20 @@ fn can_stop_names_what_would_be_lost_and_trusts_no_old_state() {
         must_object(&nodes, 1, 1, &["majority", "replicas"])?;
         nodes.pause(3)?;
         must_object(&nodes, 1, 2, &["unconfirmed", "majority"])
+    });
+}
+
+#[test]
+fn can_stop_does_not_count_an_idle_disk_that_has_just_failed() {
+    case(LOOP_MOUNT, |case| {
+        let dir = case.in_memory()?;
+        let disk = LoopFs::make(&dir, "disk-2", Kind::Xfs, 300)?;
+        let _other = LoopFs::make(&dir, "disk-1", Kind::Xfs, 300)?;
+        let volume = Copies::start_in(dir, 1, 2)?;
+        volume.wait_whole(1)?;
+        wait_for_objections(&volume.nodes, 1, &[])?;
+        disk.lose_power()?;
+        must_object(&volume.nodes, 3, 1, &["replicas"])
     });
 }
 

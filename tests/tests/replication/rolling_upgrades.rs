@@ -248,7 +248,7 @@ fn has_negotiated(nodes: &Nodes, node: usize, version: u32) -> bool {
 }
 
 #[test]
-fn three_nodes_lift_a_limit_to_protocol_1_one_at_a_time_under_load() {
+fn soak_three_nodes_lift_a_limit_to_protocol_1_one_at_a_time_under_load() {
     case(MOUNT, |case| {
         let volume = under_load(case, Build::Protocol1, &[], |volume, load| {
             load.restart_as(volume, 1, Build::Current)?;

@@ -30,6 +30,8 @@ const NEEDS: &[Need] = &[Need::Root, Need::Fuse, Need::RealTime];
 const NAMES_CACHED_FOR: Duration = Duration::from_millis(990);
 /// How long it keeps the contents that came with an open.
 const CONTENTS_CACHED_FOR: Duration = Duration::from_millis(100);
+/// A shorter wait for the backups means that the primary lost the CPU after sending, which can hide that two waits were parallel.
+const ROUND_TRIP_MIN_US: u128 = 20;
 /// How many measurements of one operation may outlast a cache, or meet a timer.
 const DISCARDED_MAX: usize = 20;
 const MANUAL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/performance.md");
@@ -213,6 +215,11 @@ impl Remote<'_> {
 }
 
 impl Measurement {
+    fn was_preempted(&self) -> bool {
+        let mut for_backups = self.lines.iter().filter(|line| line.contains(LEGS[1])).filter_map(|line| interval(line));
+        for_backups.any(|(from, to)| to < from + ROUND_TRIP_MIN_US)
+    }
+
     fn counts(&self) -> Counts {
         let of_leg = |leg: &'static str| self.lines.iter().filter(move |line| line.contains(leg));
         // Sets that were called in parallel wait for their backups in parallel, even if one of them is late. So such a
@@ -406,6 +413,10 @@ fn check_operation(
             say(&format!("{name}: {counts:?} beside a timer"));
             continue;
         }
+        if counts[1] > wanted[1] && measured.was_preempted() {
+            say(&format!("{name}: {counts:?} after a primary was preempted"));
+            continue;
+        }
         if !measured.has_expired || counts[0] <= wanted[0] {
             let fits = counts == wanted || is_limit && counts[0] < wanted[0] && counts[1..] == wanted[1..];
             ensure!(fits, "it took {counts:?} round trips, not {wanted:?}:\n{}", measured.lines.join("\n"));
@@ -413,7 +424,7 @@ fn check_operation(
         }
         say(&format!("{name}: {counts:?} after a cache had expired"));
     }
-    anyhow::bail!("each of {DISCARDED_MAX} measurements met a timer, or outlasted the mount's caches")
+    anyhow::bail!("each of {DISCARDED_MAX} measurements met a timer, was preempted, or outlasted the mount's caches")
 }
 
 fn check_counts(case: &Case, sets: usize) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! The options of erasure coding and the refusals that protect fragments, on a volume with brick N on node N.
 
 use super::*;
-use crate::admin::{VolumeInfo, option_values};
+use crate::admin::{VolumeInfo, option_values, stated_options};
 use crate::coding::arrange;
 use crate::command::replicas::{AddReplicas, RemoveReplicas};
 use crate::command::spare::{SpareAction, check_dispensable};
@@ -123,7 +123,7 @@ fn heal(state: &ClusterState, number: u8) -> ClusterState {
 }
 
 #[test]
-fn the_options_change_only_the_coding_and_the_quorum_and_are_listed_nowhere() {
+fn the_options_change_only_the_coding_and_the_quorum() {
     let (plain, geometry) = (plain(), Geometry::new(4, 2).unwrap());
     assert_eq!(coding_of(&coded()), Some(Coding { geometry, is_on: true, idle_ms: 60_000 }));
     let state = run(&coded(), &[set(CODING_IDLE, "300ms")]);
@@ -132,10 +132,32 @@ fn the_options_change_only_the_coding_and_the_quorum_and_are_listed_nowhere() {
     let off = run(&state, &[set(CODING, "off")]);
     assert_eq!(VolumeState { coding: None, ..VolumeState::clone(&off.volumes["v"]) }, *before);
     assert!(after.differs_for_bricks(before) && after.differs_for_bricks(&coded().volumes["v"]));
-    let info = VolumeInfo { kind: "Disperse".into(), coding: Some("4+2".into()), ..VolumeInfo::from(before) };
-    assert_eq!(VolumeInfo::from(after), info);
-    assert!(option_values(&after.map.options, None).unwrap().iter().all(|option| !option.key.contains(CODING)));
-    assert!(!apply(&state, &set("colour", "red")).unwrap_err().to_string().contains(CODING));
+    let (kind, coding, options) = ("Disperse".into(), Some("4+2".into()), stated_options(after));
+    assert_eq!(VolumeInfo::from(after), VolumeInfo { kind, coding, options, ..VolumeInfo::from(before) });
+}
+
+#[test]
+fn the_options_are_shown_and_reset_like_others() {
+    let shown = |state: &ClusterState| {
+        let value = |key| option_values(&stated_options(&state.volumes["v"]), Some(key)).unwrap().remove(0).value;
+        format!("{} {}", value(CODING), value(CODING_IDLE))
+    };
+    let state = run(&coded(), &[set(CODING_IDLE, "300s")]);
+    assert_eq!([&plain(), &coded(), &state].map(shown), ["off 1m", "4+2 1m", "4+2 5m"]);
+    let after = [Some(CODING), Some(CODING_IDLE), None].map(|key| shown(&run(&state, &[reset(key)])));
+    assert_eq!(after, ["off 5m", "4+2 1m", "4+2 1m"]);
+    for key in [CODING, CODING_IDLE] {
+        assert_eq!(reset(Some(key)).needs_version(), set(key, "off").needs_version());
+    }
+}
+
+#[test]
+fn a_set_gets_the_lower_quorum_once_it_is_whole_and_then_keeps_it() {
+    let quorums = |state: &ClusterState| Vec::from_iter(state.volumes["v"].map.sets.iter().map(SetMap::min_in_sync));
+    let degraded = run(&lose(&plain(), 3), &[set(CODING, "4+2")]);
+    assert_eq!(quorums(&degraded), [2, 1]);
+    let whole = heal(&degraded, 3);
+    assert_eq!([&whole, &lose(&whole, 3)].map(quorums), [[1, 1], [1, 1]]);
 }
 
 #[test]
@@ -150,8 +172,7 @@ fn the_geometry_stays_for_the_life_of_the_volume() {
         for other in ["2+1", "4+2", "4+2/64/8"] {
             must_refuse(state, &set(CODING, other), "has the erasure code 4+2/64/4, which cannot change");
         }
-        must_refuse(state, &reset(Some(CODING)), "there is no volume option");
-        let after = run(state, &[reset(None), reset(Some(CHECKSUMS)), reset(Some(READ_CHECK))]);
+        let after = run(state, &[reset(None), reset(Some(CHECKSUMS)), reset(Some(READ_CHECK)), set(CODING_IDLE, "5m")]);
         assert_eq!(after.volumes, state.volumes);
         assert_eq!(coding_of(&run(state, &[set(CODING, "4+2/64/4")])), coding_of(&on));
     }
@@ -301,6 +322,7 @@ fn the_verdict_counts_absent_and_incomplete_bricks() {
     let (whole, reset) = (coded(), run(&coded(), &[Command::RenewBrick(at(3))]));
     assert_eq!([judge(&whole, &[]), judge(&whole, &[1])], [(2, None), (1, Some(Cause::LessRedundancy))]);
     assert_eq!(judge(&reset, &[4]), (0, Some(Cause::LessRedundancy)));
+    assert_eq!(judge(&lose(&whole, 3), &[4]).0, 0, "a dropped brick must not count, whatever its node reports");
     assert_eq!(judge(&reset, &[1, 4]), (0, Some(Cause::TooFewFragments)));
 }
 

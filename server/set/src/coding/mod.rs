@@ -9,7 +9,7 @@ mod thaws;
 use agenda::Inbox;
 pub use agenda::{Agenda, CODED_BYTES_MIN, OwnAgenda, SegmentRef};
 pub use holdings::{Flaw, Holdings, Position, Scrubbed, SharedHoldings};
-pub use pressure::{AwaitsCoder, is_pressed};
+pub use pressure::{AwaitsCoder, is_nearly_full, is_pressed};
 pub use thaws::{Thaws, Wanted};
 
 use crate::SetEngine;

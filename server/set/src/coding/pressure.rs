@@ -23,16 +23,25 @@ const MARGIN_SHARE_MAX: u64 = 4;
 /// If the set has less than so many margins above its reserve, the plain data for whose coding a writer should wait. The rule for
 /// free space reports any error.
 fn shortage(set: &SetEngine, margins: u64, growth: u64) -> Option<u64> {
-    let segment_bytes = set.coding.settings.filter(|coding| coding.is_on)?.geometry.segment_bytes();
+    let segment_bytes = set.coding.settings?.geometry.segment_bytes();
     let room = capacity(set).ok().filter(|room| room.total_bytes > 0)?;
     let margin = (MARGIN_SEGMENTS * segment_bytes).min(room.total_bytes / MARGIN_SHARE_MAX);
     let left = room.spare_bytes.saturating_sub(growth);
     (left < margins * margin).then_some(segment_bytes.min(left / 2))
 }
 
+fn is_on(set: &SetEngine) -> bool {
+    set.coding.settings.is_some_and(|coding| coding.is_on)
+}
+
+/// Whether the set has less than two margins left.
+pub fn is_nearly_full(set: &SetEngine) -> bool {
+    shortage(set, 2, 0).is_some()
+}
+
 /// Whether the coder has to hurry.
 pub fn is_pressed(set: &SetEngine) -> bool {
-    shortage(set, 2, 0).is_some()
+    is_on(set) && is_nearly_full(set)
 }
 
 /// See the module.
@@ -41,7 +50,7 @@ pub struct AwaitsCoder;
 impl Rule for AwaitsCoder {
     fn check_change(&self, set: &mut SetEngine, change: &Change) -> Verdict {
         let ([Step::Write { length, .. }, ..], Some(_)) = (change.steps(), change.author()) else { return Ok(()) };
-        let Some(bytes) = shortage(set, 1, (*length).into()) else { return Ok(()) };
+        let Some(bytes) = is_on(set).then(|| shortage(set, 1, (*length).into())).flatten() else { return Ok(()) };
         // After a failover or a change of the settings, the next coder starts within a second.
         let may_free = |agenda: &mut Agenda| agenda.can_free(bytes, Instant::now()) || agenda.is_young(Instant::now());
         wait_if(set.coding.inbox.with(may_free) != Some(false))

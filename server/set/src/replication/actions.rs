@@ -242,6 +242,8 @@ fn keep_mark<S: Shard>(shard: &S, state: &mut S::State, set: SetId, mark: Positi
         engine.store.note_mended();
 
         engine.replica_mut().into_iter().for_each(Replica::made_good);
+        // Until a flush has removed the marker, another power loss leaves this replica unfit to lead.
+        engine.replica_mut().into_iter().filter(|it| it.torn.is_torn()).for_each(|it| it.member.barrier());
         engine.count_unflushed();
         if needs_scan {
             shard.notify(state, set, Event::ScanDue);

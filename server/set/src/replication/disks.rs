@@ -23,9 +23,19 @@ const WARN_EVERY: Duration = Duration::from_secs(600);
 /// The disks of one set's replicas, each with its node; `None` is this node.
 pub type SetDisks = Vec<(Option<NodeId>, DiskReport)>;
 
+/// Space that several file systems share, as the datasets of a ZFS pool do.
+#[derive(Clone, Copy)]
+pub struct Pool {
+    /// Identifies it on its node, as a device number does.
+    pub id: u64,
+    /// Its size.
+    pub total_bytes: u64,
+}
+
 /// What was last reported and logged about a brick.
 #[derive(Default)]
 pub(super) struct DiskWatch {
+    pool: Option<Pool>,
     last_report: Option<DiskReport>,
     watched_at: Option<Instant>,
     repeated_at: Option<Instant>,
@@ -100,10 +110,21 @@ pub fn shared_limits(engine: &SetEngine) -> FsLimits {
     engine.replica().map_or(own, |replica| replica.member.limits_of_others().shared_with(own))
 }
 
+/// Makes the brick report the identity and size of a pool, so that sums of space count that pool once.
+pub fn set_pool(engine: &mut SetEngine, pool: Option<Pool>) {
+    engine.replication.disk_watch.pool = pool;
+}
+
+/// The pool of the brick, or else its file system.
+pub(super) fn pool_of(engine: &SetEngine, space: &Space) -> Pool {
+    engine.replication.disk_watch.pool.unwrap_or(Pool { id: engine.store.device(), total_bytes: space.total_bytes })
+}
+
 fn report_of(engine: &SetEngine, space: &Space) -> DiskReport {
+    let pool = pool_of(engine, space);
     DiskReport {
-        device: engine.store.device(),
-        total_bytes: space.total_bytes,
+        device: pool.id,
+        total_bytes: pool.total_bytes,
         privileged_bytes: space.free_bytes.saturating_sub(space.available_bytes),
         total_inodes: space.total_inodes,
         free: free_space(engine, space),

@@ -110,8 +110,11 @@ pub(super) fn send_for_states(
     receive: impl Fn(Compared) + Send + 'static,
 ) -> Option<Query<Vec<KeyState>>> {
     let mut state = shard.lock();
-    let query =
-        Query::send(state.brick(set)?, (keys, &Topic::States), |engine| describe(engine.store(), keys), receive);
+    let engine = state.brick(set)?;
+    let mut query = Query::send(engine, (keys, &Topic::States), |engine| describe(engine.store(), keys), receive);
+    if let Some(void) = query.take_if(|query| leaves_for_dead_disk(engine, &query.answers[0].1)) {
+        engine.replica_mut().into_iter().for_each(|replica| replica.compares.end(void.number));
+    }
     driver::drive(shard, &mut state, set);
     query
 }
@@ -168,6 +171,18 @@ pub fn describe(store: &mut dyn BrickStore, keys: &[Key]) -> Vec<KeyState> {
     keys.iter().map(describe_one).collect()
 }
 
+/// Takes the replica out of its set if these states are damaged only because its whole disk has failed. They must not be
+/// reported then, because they would count as differences until the brick is replaced.
+fn leaves_for_dead_disk(engine: &mut SetEngine, states: &[KeyState]) -> bool {
+    let is_dead = states.iter().any(|state| state.is_damaged)
+        && engine.has_successor()
+        && !engine.disk().checksums().is_disk_readable();
+    if is_dead {
+        engine.leave("the disk", Errno::EIO);
+    }
+    is_dead
+}
+
 /// Reads an uncached piece without the shard's lock, and then lets the primary ask again. False if that is not needed.
 pub(super) fn prefetch(
     shard: &impl Shard,
@@ -207,7 +222,8 @@ pub(super) fn answer(
         return;
     }
     let states = describe(engine.store(), keys);
+    let content = postcard::to_vec(&states).ok().filter(|_| !leaves_for_dead_disk(engine, &states));
     if let Some(replica) = engine.replica() {
-        replica.tell(from, reply(postcard::to_vec(&states).ok().map(Bytes::from)));
+        replica.tell(from, reply(content.map(Bytes::from)));
     }
 }

@@ -14,6 +14,7 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
     let (space, replica) = (disks::measure(engine).unwrap_or_default(), engine.replica());
     let older = replica.and_then(Replica::describe_older);
     let primary = replica.and_then(|replica| replica.member.primary());
+    let pool = disks::pool_of(engine, &space);
     let mut status = BrickStatus {
         left: primary.iter().flat_map(|primary| primary.left()).map(|(brick, count)| (brick, count as u64)).collect(),
         readiness: replica.map(|replica| Readiness {
@@ -21,9 +22,9 @@ pub fn describe(engine: &SetEngine, named: BrickStatus) -> BrickStatus {
             can_take_over: replica.member.lease().is_bound_only_to_primary(replica.now_ms()),
             is_stopping: replica.is_stopping,
         }),
-        total_bytes: space.total_bytes,
+        total_bytes: pool.total_bytes,
         free_bytes: space.available_bytes,
-        device: Some(engine.store.device()),
+        device: Some(pool.id),
         is_full: space.is_full(reserve_percent(engine), disks::has_least_reserve(engine)),
         reserve_bytes: disks::free_space(engine, &space).reserve_bytes,
         damage: engine.store.damage().to_vec(),

@@ -219,7 +219,11 @@ pub(super) fn tick(engine: &mut SetEngine) {
     // A comparison would take a brick that needs fsck out of sync without being able to heal it.
     if is_due && map.is_whole() && !store.needs_fsck() {
         (state.wants_comparison, state.awaits_replica, state.compare_at_ms) = (false, false, now_ms + COMPARE_PAUSE_MS);
-        conflicts::note(engine);
+        // Everything is unreadable on a dead disk. Its conflict would stay in the status until the brick is replaced.
+        match store.check_disk() {
+            Ok(()) => conflicts::note(engine),
+            Err(error) => engine.leave("the disk", error),
+        }
     }
 }
 

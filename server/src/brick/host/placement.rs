@@ -1,5 +1,6 @@
 //! Divides the bricks that a volume has on this node into shards, one for each file system. Bricks on one file system hang
-//! together, so a finer division would isolate nothing.
+//! together, so a finer division would isolate nothing. The datasets of a ZFS pool count as one, which also lets their
+//! shard count the space of the pool once.
 //!
 //! Bricks without replicas must share a shard whenever they share a device. They keep no records of their transactions
 //! with each other then, and every later start has to come to the same conclusion.
@@ -14,11 +15,17 @@ use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::fop::CallHeader;
 use brickfs_common::ids::{BrickId, ClientId, NodeId, SetId};
 use brickfs_common::volume_spec::reads_without_lease;
+use brickfs_host::zfs::Dataset;
+use brickfs_store::fs::File;
 use brickfs_store::images::btrfs::device_of;
 use brickfs_volume::{Slot, Volume};
+use rustix::fs::OFlags;
 use std::collections::{BTreeMap, HashMap};
+use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 use std::time::Duration;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// How long a replica's disk may take to name its device. A shard that waits this long over a map is not stalled yet.
 const DEVICE_PATIENCE: Duration = Duration::from_secs(3);
@@ -43,13 +50,19 @@ pub(super) struct Placement {
     results: OnceLock<HashMap<(ClientId, u64), SetId>>,
 }
 
+fn device_or_pool(brick: &Path) -> io::Result<u64> {
+    let dir = File::open_with(brick, OFlags::DIRECTORY)?;
+    let dataset = dir.as_linux().ok().and_then(Dataset::of);
+    dataset.map_or_else(|| device_of(brick), |dataset| Ok(xxh3_64(dataset.pool().as_bytes())))
+}
+
 /// The device of this node's brick in each of the sets. Waits for their disks, but only briefly for those of replicas.
 fn devices_of(sets: &[&SetMap], context: &Context) -> Vec<Option<u64>> {
     let (lane, (sender, results)) = (context.scheduler.lane(sets.len()), mpsc::sync_channel(sets.len()));
     for set in sets {
         let Some(member) = set.member_on(context.node) else { continue };
         let (id, path, sender) = (set.id, member.path.clone(), sender.clone());
-        lane.spawn(Box::new(move || sender.send((id, device_of(path.as_ref()).ok())).unwrap_or(())));
+        lane.spawn(Box::new(move || sender.send((id, device_or_pool(path.as_ref()).ok())).unwrap_or(())));
     }
     drop(sender);
     let found: BTreeMap<SetId, Option<u64>> = match sets.iter().all(|set| set.members.len() > 1) {

@@ -9,8 +9,10 @@ use brickfs_common::errno::Errno;
 use brickfs_common::health::{Cause, Fault};
 use brickfs_common::ids::SetId;
 use brickfs_host::file_system::{self, Hazard};
+use brickfs_host::zfs::Dataset;
 use brickfs_lifecycle::displaced;
 use brickfs_lifecycle::ways::Ways;
+use brickfs_set::replication::disks::{Pool, set_pool};
 use brickfs_set::replication::status::report_if_emptied;
 use brickfs_store::disk_test::{DiskState, test_disk};
 use brickfs_store::format::{DOT_DIR, has_cluster_9};
@@ -22,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// A disk that works is probed in one of this many rounds, and one that has failed in each.
 const ROUNDS: u64 = 10;
@@ -37,6 +40,8 @@ pub struct Probes {
     /// Has an entry for each brick whose settings have been read. A remount can change them.
     hazards: Mutex<BTreeMap<SetId, Option<Hazard>>>,
     running: Mutex<Option<(SetId, Instant)>>,
+    /// Held during `run_now`, so that a disk that hangs blocks only one more thread.
+    requested: Mutex<()>,
     /// The microseconds and the number of the probes that succeeded. The latency of requests would not tell which replica is slow.
     latencies: Mutex<BTreeMap<SetId, History>>,
 }
@@ -45,8 +50,7 @@ impl Probes {
     /// Probes the open bricks that are due. Call it every second; it waits for their disks.
     pub(super) fn run(&self, volume: &Volume, ways: &Ways, round: u64) {
         volume.lock().bricks().for_each(report_if_emptied);
-        let open: BTreeMap<SetId, PathBuf> =
-            volume.lock().bricks().map(|engine| (engine.id(), engine.disk().path().to_owned())).collect();
+        let open = open_bricks(volume);
         lock(&self.faults).retain(|set, _| open.contains_key(set));
         lock(&self.hazards).retain(|set, _| open.contains_key(set));
         lock(&self.displaced).retain(|set| open.contains_key(set));
@@ -54,6 +58,7 @@ impl Probes {
             *lock(&self.running) = Some((set, Instant::now()));
             if round.is_multiple_of(ROUNDS) || !lock(&self.hazards).contains_key(&set) {
                 self.read_settings(set, &path);
+                read_pool(volume, set, &path);
             }
             if round.is_multiple_of(ROUNDS) || lock(&self.faults).contains_key(&set) {
                 let began = Instant::now();
@@ -70,6 +75,16 @@ impl Probes {
             }
             self.check_path(volume, set, &path, ways);
             *lock(&self.running) = None;
+        }
+    }
+
+    /// Probes all open bricks out of turn, and waits for their disks. The next round acts on any failure.
+    pub(super) fn run_now(&self, volume: &Volume) {
+        let Ok(_turn) = self.requested.try_lock() else { return };
+        for (set, path) in open_bricks(volume) {
+            if let Some(fault) = probe(&path) {
+                lock(&self.faults).insert(set, fault);
+            }
         }
     }
 
@@ -107,15 +122,15 @@ impl Probes {
         // An older node takes any fault for damage, and would refuse to stop for its upgrade.
         let hazard = File::open(brick).ok().and_then(|dir| file_system::hazard(dir.as_linux().ok()?));
         let hazard = hazard.filter(|_| has_cluster_9(brick));
-        let known = lock(&self.hazards).insert(set, hazard).flatten();
-        if let Some(hazard) = hazard.filter(|_| hazard != known) {
+        let known = lock(&self.hazards).insert(set, hazard.clone()).flatten();
+        if let Some(hazard) = hazard.filter(|hazard| Some(hazard) != known.as_ref()) {
             tracing::warn!(brick = %brick.display(), "{hazard}");
         }
     }
 
     /// The unsafe setting of the file system under a set's brick. The brick is served all the same.
     pub(super) fn hazard(&self, set: SetId) -> Option<Fault> {
-        let hazard = lock(&self.hazards).get(&set).copied()??;
+        let hazard = lock(&self.hazards).get(&set).cloned()??;
         Some(Fault::new(Cause::UnsafeFileSystem, hazard.to_string()))
     }
 
@@ -127,6 +142,20 @@ impl Probes {
             let message = format!("{DISPLACED} The brick stays in use, but would be missing after a restart");
             lock(&self.displaced).contains(&set).then(|| Fault::new(Cause::NotServed, message))
         })
+    }
+}
+
+fn open_bricks(volume: &Volume) -> BTreeMap<SetId, PathBuf> {
+    volume.lock().bricks().map(|engine| (engine.id(), engine.disk().path().to_owned())).collect()
+}
+
+/// Tells a brick on ZFS which space it shares. After an error, which `read_settings` reports, it keeps the last answer.
+fn read_pool(volume: &Volume, set: SetId, brick: &Path) {
+    let dataset = File::open(brick).ok().and_then(|dir| Dataset::of(dir.as_linux().ok()?));
+    if let Some(Ok(space)) = dataset.map(|dataset| dataset.shared_space())
+        && let Some(engine) = volume.lock().brick(set)
+    {
+        set_pool(engine, space.map(|it| Pool { id: xxh3_64(it.name.as_bytes()), total_bytes: it.total_bytes }));
     }
 }
 

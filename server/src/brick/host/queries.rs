@@ -79,6 +79,22 @@ impl Host {
         self.served(id).map(|served| served.shard_of(set).probes.latency(set)).unwrap_or_default()
     }
 
+    /// Tests the disks of a volume's bricks, so that their status is fresh. It waits no longer than `within` for slow disks.
+    pub fn test_disks(&self, id: VolumeId, within: std::time::Duration) -> std::io::Result<()> {
+        let Some(served) = self.served(id) else { return Ok(()) };
+        let (running, ended) = std::sync::mpsc::channel::<()>();
+        for shard in served.shards().iter().filter(|shard| !shard.health.is_stalled()) {
+            let (shard, running) = (shard.clone(), running.clone());
+            std::thread::Builder::new().name("disk-test".to_owned()).spawn(move || {
+                shard.probes.run_now(&shard.volume);
+                drop((shard, running));
+            })?;
+        }
+        drop(running);
+        ended.recv_timeout(within).ok();
+        Ok(())
+    }
+
     /// Whether a volume is read here without a lease.
     pub fn stands_in(&self, id: VolumeId) -> bool {
         self.served(id).is_some_and(|served| served.stands_in())

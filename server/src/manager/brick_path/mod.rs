@@ -128,7 +128,8 @@ fn check_settings(CheckedBrick { brick, resolved, existing, .. }: &CheckedBrick)
     let path = resolved.parent().filter(|_| existing.is_none()).unwrap_or(resolved);
     let dir = fs::File::open(path).with_context(|| format!("brick {brick}: cannot open {}", path.display()))?;
     if let Some(hazard) = file_system::hazard(&dir) {
-        bail!("brick {brick}: {hazard}: use a file system without that option, or --force");
+        let advice = if hazard.is_mount_option() { ": use a file system without that option, or" } else { ", or use" };
+        bail!("brick {brick}: {hazard}{advice} --force");
     }
     if file_system::lacks_bigtime(&dir) {
         bail!(

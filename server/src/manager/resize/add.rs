@@ -12,7 +12,7 @@ use super::{check_replica, command_for};
 use crate::manager::brick_orders::MakeAdded;
 use crate::manager::brick_path::{BrickPath, check_brick};
 use crate::manager::context::{propose, was_applied};
-use crate::manager::create::{Site, make_brick, place_bricks, undo};
+use crate::manager::create::{Site, check_coded_groups, make_brick, place_bricks, undo};
 use crate::manager::node::now_ms;
 use crate::manager::records::{PendingBrick, PendingCreate, Records};
 use crate::manager::{BrickOrder, CommandId, Manager, coded_bricks, replace};
@@ -72,10 +72,8 @@ fn check_add(
     let placed = place_bricks(state, volume.replica, arranged.as_deref().unwrap_or(order.bricks))?;
     manager.check_reachable(&placed)?;
     let sites = manager.check_sites(state, order.name, order.force, &placed)?;
-    if volume.coding.is_some() {
-        coded_bricks::refuse_small_xattrs(
-            placed.iter().zip(&sites).map(|((_, it), site)| (it, site.has_small_xattrs)),
-        )?;
+    if let Some(coding) = volume.coding {
+        check_coded_groups(coding.geometry, &placed, &sites, order.force)?;
     }
     let disks = checks::check_sets_ready(manager, &volume)?;
     let disk = |site: &Site| Disk {

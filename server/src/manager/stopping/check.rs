@@ -1,11 +1,11 @@
 //! Whether a node can be stopped now. Only fresh answers count, and a node or brick that gives none counts as failed.
 
 use super::plan::{Conditions, fault_of, is_served, remaining};
-use super::{ask_replicas, sets_on};
-use crate::manager::Manager;
+use super::{ask_nodes, ask_replicas, sets_on};
 use crate::manager::create::node_names;
 use crate::manager::node::{look_at_all, name_of};
 use crate::manager::peers::look::Look;
+use crate::manager::{BrickOrder, Manager};
 use anyhow::Context as _;
 use brickfs_cluster::coding::Group;
 use brickfs_cluster::state::ClusterState;
@@ -24,8 +24,11 @@ pub fn run(manager: &Manager, name: Option<&str>) -> anyhow::Result<StopReport> 
     })?;
     let applied = manager.node.member.status().applied;
     let groups = || groups_on(&state, target);
-    let neighbours = groups().flat_map(|(map, group)| group.sets.iter().map(move |set| (map, set)));
-    let conditions = ask_replicas(manager, &state, sets_on(&state, target).chain(neighbours))?;
+    let neighbours = || groups().flat_map(|(map, group)| group.sets.iter().map(move |set| (map, set)));
+    let sets = || sets_on(&state, target).chain(neighbours());
+    // Nothing else notices at once that an idle disk has failed. A node that does not know this order answers the next one.
+    ask_nodes::<()>(manager, sets(), |volume| BrickOrder::TestDisks { volume })?;
+    let conditions = ask_replicas(manager, &state, sets())?;
     let node = manager.node.clone();
     let mut looks = manager.block_on(async move { look_at_all(&node).await })?;
     looks.retain(|node, _| *node != target && state.nodes.contains_key(node));
@@ -120,7 +123,7 @@ fn check_group(map: &VolumeMap, group: Group<'_>, target: NodeId, conditions: &C
             it.is_intact && !it.lacks_fragments && it.readiness.is_none_or(|readiness| !readiness.is_stopping)
         })
     };
-    let count = group.complete().filter(|member| member.node != target).filter(serves).count();
+    let count = group.available().filter(|member| member.node != target).filter(serves).count();
     let (needed, set) = (usize::from(group.geometry.data()), group.sets[0].id);
     let message = format!(
         "volume {}, set {set}: coded data needs {needed} bricks of its group with all their fragments, but {count} would remain",

@@ -15,13 +15,16 @@ use crate::manager::{BrickOrder, Manager};
 use brickfs_cluster::state::ClusterState;
 use brickfs_common::cluster::map::{SetMap, VolumeMap};
 use brickfs_common::health::Cause;
-use brickfs_common::ids::NodeId;
+use brickfs_common::ids::{NodeId, VolumeId};
 use plan::{Condition, Conditions};
+use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Shorter than the time after which a node that lags answers from an old state.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node waits for the test of its disks. The regular tests find a disk that hangs.
+pub const DISK_TEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Questions at once. They share their connections with Raft.
 const QUESTIONS_MAX: usize = 32;
 
@@ -32,22 +35,32 @@ fn sets_on(state: &ClusterState, node: NodeId) -> impl Iterator<Item = (&VolumeM
         .filter(move |(_, set)| set.member_on(node).is_some())
 }
 
+/// Gives an order about its volume to each node that has a replica of some sets, and returns the answers that arrive.
+fn ask_nodes<'a, T: DeserializeOwned>(
+    manager: &Manager,
+    sets: impl Iterator<Item = (&'a VolumeMap, &'a SetMap)>,
+    order: impl Fn(VolumeId) -> BrickOrder,
+) -> anyhow::Result<Vec<T>> {
+    let replicated = sets.filter(|(_, set)| set.bricks().count() > 1);
+    let asked: BTreeSet<_> = replicated.flat_map(|(map, set)| set.bricks().map(|brick| (map.id, brick.node))).collect();
+    let mut answers = Vec::new();
+    for some in Vec::from_iter(asked).chunks(QUESTIONS_MAX) {
+        let present = some.iter().filter(|(_, node)| !manager.node.peers.is_known_away(*node));
+        let orders = present.map(|&(volume, node)| (node, order(volume)));
+        answers.extend(manager.give_within::<T>(orders.collect(), ANSWER_TIMEOUT)?.into_iter().flatten());
+    }
+    Ok(answers)
+}
+
 /// Asks about all replicas of some sets. A node answers only once its bricks follow `state`.
 fn ask_replicas<'a>(
     manager: &Manager,
     state: &ClusterState,
     sets: impl Iterator<Item = (&'a VolumeMap, &'a SetMap)>,
 ) -> anyhow::Result<Conditions> {
-    let replicated = sets.filter(|(_, set)| set.bricks().count() > 1);
-    let asked: BTreeSet<_> = replicated.flat_map(|(map, set)| set.bricks().map(|brick| (map.id, brick.node))).collect();
-    let mut conditions = Conditions::new();
-    for some in Vec::from_iter(asked).chunks(QUESTIONS_MAX) {
-        let present = some.iter().filter(|(_, node)| !manager.node.peers.is_known_away(*node));
-        let orders = present.map(|&(volume, node)| (node, BrickOrder::Status { volume, applied: state.applied }));
-        let answers = manager.give_within::<Vec<BrickStatus>>(orders.collect(), ANSWER_TIMEOUT)?;
-        conditions.extend(answers.iter().flatten().flatten().map(|status| (status.brick, condition_of(status))));
-    }
-    Ok(conditions)
+    let answers: Vec<Vec<BrickStatus>> =
+        ask_nodes(manager, sets, |volume| BrickOrder::Status { volume, applied: state.applied })?;
+    Ok(answers.iter().flatten().map(|status| (status.brick, condition_of(status))).collect())
 }
 
 fn condition_of(status: &BrickStatus) -> Condition {

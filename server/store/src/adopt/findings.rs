@@ -60,7 +60,7 @@ impl Problem {
         match self {
             Problem::NotLocal => "It is not on a local file system with extended attributes: use XFS, btrfs or ext4",
             Problem::MissingFeature => {
-                "Its file system lacks ACLs or timestamps in nanoseconds: mount it with 'acl', or copy the data"
+                "Its file system lacks ACLs or timestamps in nanoseconds: mount it with 'acl' (on ZFS, set acltype=posixacl), or copy the data"
             }
             Problem::LinkFile => {
                 "These are link files of GlusterFS, whose data is on another brick: if the volume has one replica set, remove them"
@@ -108,7 +108,7 @@ impl Problem {
             Problem::RootFileSystem => {
                 "It is on the root file system, which a full volume would fill: move it to a disk of its own"
             }
-            Problem::UnsafeFileSystem => "It is not safe from a power loss: mount its file system without this option",
+            Problem::UnsafeFileSystem => "It is not safe from a power loss: change this setting of its file system",
             Problem::NoBigtime => {
                 "Its XFS cannot store dates after 2038: unmount it and run 'xfs_admin -O bigtime=1', or copy the data"
             }

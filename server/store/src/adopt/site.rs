@@ -5,13 +5,14 @@ use super::tree::{Object, one_line};
 use super::{MARK_XATTR, glusterfs};
 use crate::fs::{self, File};
 use crate::images::btrfs;
-use brickfs_host::file_system;
+use brickfs_host::{file_system, zfs};
 use rustix::fs::{FsWord, OFlags, StatVfsMountFlags, StatxFlags};
 use rustix::io::Errno;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-const TESTED: [FsWord; 4] = [libc::XFS_SUPER_MAGIC, libc::EXT4_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC, libc::TMPFS_MAGIC];
+const TESTED: [FsWord; 5] =
+    [libc::XFS_SUPER_MAGIC, libc::EXT4_SUPER_MAGIC, libc::BTRFS_SUPER_MAGIC, zfs::SUPER_MAGIC, libc::TMPFS_MAGIC];
 const NOT_LOCAL: [FsWord; 3] = [libc::FUSE_SUPER_MAGIC, libc::NFS_SUPER_MAGIC, libc::OVERLAYFS_SUPER_MAGIC];
 
 /// Returns whether the tree itself can be checked.

@@ -2,7 +2,7 @@
 //! ID, so one that is torn, rotten, misplaced or left from another ledger is never believed.
 
 use crate::fs::{self, File};
-use crate::posix::{btrfs_space, errno};
+use crate::posix::{cow_space, errno};
 use brickfs_common::errno::Errno;
 use rustix::fs::{AtFlags, Mode, OFlags};
 use serde::Serialize;
@@ -47,7 +47,7 @@ impl Directory {
         loop {
             match file.write_all_at(bytes, offset).map_err(Errno::from) {
                 // A checkpoint's new files can wait. The failure of another write may cost the whole ledger.
-                Err(Errno::ENOSPC) if !name.ends_with(UNFINISHED) && btrfs_space::make_room(&self.dot) => {}
+                Err(Errno::ENOSPC) if !name.ends_with(UNFINISHED) && cow_space::make_room(&self.dot) => {}
                 written => return written.map(|()| file),
             }
         }

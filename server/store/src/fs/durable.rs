@@ -9,9 +9,9 @@
 //! An open brick syncs its files and its log through `posix::syncing`, which also keeps track of errors.
 
 use crate::fs::{self, File};
-use brickfs_host::file_system;
+use brickfs_host::{file_system, zfs};
 use rustix::fs::{Mode, OFlags};
-use rustix::io::retry_on_intr;
+use rustix::io::{Errno, retry_on_intr};
 use std::io::Result;
 
 impl File {
@@ -31,6 +31,16 @@ impl File {
         self.as_linux().is_ok_and(file_system::may_have_external_journal)
     }
 
+    pub(crate) fn is_on_zfs(&self) -> bool {
+        self.as_linux().is_ok() && fs::fstatfs(self).is_ok_and(|it| it.f_type == zfs::SUPER_MAGIC)
+    }
+
+    /// Takes the result of a change whose only purpose is to give the next fsync something to commit. A full ZFS refuses
+    /// that change, but its `syncfs`, which has come first, commits everything without it.
+    pub(crate) fn unless_full_zfs(&self, changed: rustix::io::Result<()>) -> rustix::io::Result<()> {
+        if changed == Err(Errno::NOSPC) && self.is_on_zfs() { Ok(()) } else { changed }
+    }
+
     /// ext4 flushes the data disk for a regular file that has nothing left to commit.
     fn flush_data_disk(&self) -> Result<()> {
         if self.may_have_external_journal() {
@@ -48,7 +58,7 @@ pub fn flush_file_system(dir: &File) -> Result<()> {
     }
     // This gives the fsync something to commit. btrfs has flushed its devices, and refuses any change when it is full.
     if fs::fstatfs(dir)?.f_type != libc::BTRFS_SUPER_MAGIC {
-        fs::fchown(dir, None, None)?;
+        dir.unless_full_zfs(fs::fchown(dir, None, None))?;
     }
     dir.sync_all()
 }

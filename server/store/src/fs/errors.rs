@@ -15,7 +15,7 @@ const LIST_BYTES_USUAL: usize = 512;
 /// The error of any call for which ENODATA has no meaning of its own.
 ///
 /// The other codes of `blk_errors` in Linux stay as they are. ENODEV and ENOMEM count as disk errors already, ENOSPC is a full
-/// disk, and the rest describe the request.
+/// disk, and the rest describe the request. A quota of the local file system, as on ZFS, counts as a full disk too.
 pub fn disk_error(error: Errno) -> Errno {
     match error {
         Errno::NODATA
@@ -27,6 +27,7 @@ pub fn disk_error(error: Errno) -> Errno {
         | Errno::BADE
         | Errno::REMCHG
         | Errno::TOOMANYREFS => Errno::IO,
+        Errno::DQUOT => Errno::NOSPC,
         other => other,
     }
 }

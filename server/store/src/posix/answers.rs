@@ -147,7 +147,7 @@ impl BrickStore for PosixStore {
     }
 
     fn space(&self) -> Result<Space, Errno> {
-        let delayed = self.btrfs.as_ref().map_or(0, |btrfs| btrfs.delayed_bytes());
+        let delayed = self.cow.as_ref().map_or(0, |cow| cow.delayed_bytes());
         let s = fs::fstatvfs(&self.root).map_err(errno)?;
         let bytes = |blocks: u64| blocks.saturating_mul(s.f_frsize);
         Ok(Space {

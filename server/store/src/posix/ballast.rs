@@ -2,10 +2,10 @@
 //!
 //! The `reserve` only stops BrickFS's own writes. Starting a brick, and removing a file that may still be open, need a few
 //! blocks, so without the ballast nobody could make room through a mount. The empty files in `.brickfs/spare` hold
-//! back inodes in the same way. On btrfs, `btrfs_space` manages the file.
+//! back inodes in the same way. On btrfs and ZFS, `cow_space` manages the file.
 
 use super::apply::unless;
-use super::btrfs_space::BtrfsSpace;
+use super::cow_space::CowSpace;
 use super::errno;
 use crate::fs::{self, File};
 use crate::log::EffectLog;
@@ -25,7 +25,7 @@ const REFILL_ABOVE_INODES: u64 = 8 * SPARE_INODES;
 /// The ballast file of one brick.
 pub(super) struct Ballast {
     dot_dir: File,
-    btrfs: Option<Arc<BtrfsSpace>>,
+    cow: Option<Arc<CowSpace>>,
     /// The ballast must be allocated as soon as there is room.
     is_due: bool,
     /// The same for the spare inodes.
@@ -34,9 +34,9 @@ pub(super) struct Ballast {
 
 impl Ballast {
     /// Allocates the ballast, or releases it if the disk is full.
-    pub(super) fn open(dot_dir: &File, btrfs: Option<Arc<BtrfsSpace>>) -> Result<Ballast, Errno> {
-        let mut ballast = Ballast { dot_dir: dot_dir.try_clone()?, btrfs, is_due: true, are_spares_due: true };
-        if ballast.btrfs.is_none() {
+    pub(super) fn open(dot_dir: &File, cow: Option<Arc<CowSpace>>) -> Result<Ballast, Errno> {
+        let mut ballast = Ballast { dot_dir: dot_dir.try_clone()?, cow, is_due: true, are_spares_due: true };
+        if ballast.cow.is_none() {
             ballast.release();
         }
         ballast.refill();
@@ -45,8 +45,8 @@ impl Ballast {
 
     /// Lets a log use the ballast where its preallocation does not guarantee a write.
     pub(super) fn protect(&self, mut log: EffectLog) -> EffectLog {
-        if let Some(btrfs) = self.btrfs.clone() {
-            log.on_full_disk(move || btrfs.release_piece());
+        if let Some(cow) = self.cow.clone() {
+            log.on_full_disk(move || cow.release_piece());
         }
         log
     }
@@ -90,8 +90,8 @@ impl Ballast {
 
     /// Gives the space to the file system if that is full. Returns whether any was freed.
     fn release(&mut self) -> bool {
-        if let Some(btrfs) = &self.btrfs {
-            return btrfs.release_piece();
+        if let Some(cow) = &self.cow {
+            return cow.release_piece();
         }
         if self.available_bytes().is_none_or(|bytes| bytes >= BALLAST_BYTES) {
             return false;
@@ -108,10 +108,8 @@ impl Ballast {
     /// Allocates a ballast that was released, once the disk has room again. Also releases the spare inodes if they are
     /// needed, because record files that are no steps need inodes too.
     pub(super) fn refill(&mut self) {
-        if let Some(btrfs) = &self.btrfs {
-            return btrfs
-                .adjust_ballast()
-                .unwrap_or_else(|error| tracing::debug!("cannot resize the ballast: {error}"));
+        if let Some(cow) = &self.cow {
+            return cow.adjust_ballast().unwrap_or_else(|error| tracing::debug!("cannot resize the ballast: {error}"));
         }
         self.release_spares();
         if self.are_spares_due {

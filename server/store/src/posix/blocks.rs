@@ -6,6 +6,7 @@ use super::ranges::Disk;
 use crate::files::Blocks;
 use crate::fs::{self, File};
 use brickfs_common::errno::Errno;
+use brickfs_host::zfs;
 use rustix::fs::IFlags;
 use std::ops::Range;
 
@@ -18,6 +19,10 @@ pub fn blocks(file: &File, range: Range<u64>) -> Result<Blocks, Errno> {
     while at < range.end {
         let Some(end) = reserved_from(file, at..range.end)? else { return Ok(Blocks::Missing) };
         at = end;
+    }
+    // ZFS never overwrites or reserves a block, and a search for holes would make it commit the pool.
+    if fs.f_type == zfs::SUPER_MAGIC {
+        return Ok(if range.end > stat.st_size as u64 { Blocks::Missing } else { Blocks::CopyOnWrite });
     }
     let always_copies = fs.f_type == libc::BTRFS_SUPER_MAGIC
         && !file.as_linux().and_then(rustix::fs::ioctl_getflags).is_ok_and(|flags| flags.contains(IFlags::NOCOW));

@@ -56,6 +56,7 @@ impl BrickCondition for PosixStore {
 
     fn refill_ballast(&mut self) {
         self.ballast.refill();
+        self.rollback.start();
     }
 
     fn reclaim_space(&self, spare_bytes: u64) -> bool {

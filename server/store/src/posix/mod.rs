@@ -27,12 +27,12 @@ pub mod bad_copy;
 mod ballast;
 pub mod bare;
 mod blocks;
-pub mod btrfs_space;
 mod changes;
 mod claims;
 mod condition;
 pub mod copies;
 mod counting;
+pub mod cow_space;
 mod descriptors;
 mod dirs;
 pub mod disk_error;
@@ -51,6 +51,7 @@ mod prefetch;
 mod ranges;
 pub(crate) mod records;
 mod redo;
+mod rollback;
 mod row_maps;
 mod seen;
 mod speculation;
@@ -130,7 +131,8 @@ pub struct PosixStore {
     pub limits: FsLimits,
     ballast: ballast::Ballast,
     aside: Arc<Aside>,
-    btrfs: Option<Arc<btrfs_space::BtrfsSpace>>,
+    cow: Option<Arc<cow_space::CowSpace>>,
+    rollback: rollback::RollbackWatch,
     /// The brick's format allows the compact form of object metadata.
     has_compact_meta: bool,
     has_coded: bool,
@@ -249,12 +251,11 @@ impl PosixStore {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let root = Arc::new(fs::open(path, flags, Mode::empty()).map_err(errno)?);
         let dot = Arc::new(open_dir(&root, DOT_DIR.as_bytes())?);
-        let btrfs = btrfs_space::BtrfsSpace::open(path, &root)?;
-        let ballast = ballast::Ballast::open(&dot, btrfs.clone())?;
+        let cow = cow_space::CowSpace::open(path, &root)?;
+        let ballast = ballast::Ballast::open(&dot, cow.clone())?;
         let (features, mut missing) = (Features::read(path)?, Vec::new());
         let mut sub = |name: &'static str| open_or_make_dir(&dot, name, &mut missing);
-        let device = super::images::btrfs::device_of(path)?;
-        let (disk, tmp) = (Disk::of(&root)?, Arc::new(sub("tmp")?));
+        let (device, disk, tmp) = (super::images::btrfs::device_of(path)?, Disk::of(&root)?, Arc::new(sub("tmp")?));
         let mut store = PosixStore {
             set,
             path: path.to_owned(),
@@ -263,7 +264,8 @@ impl PosixStore {
             log: ballast.protect(log),
             ballast,
             aside: Aside::open(dot.clone()),
-            btrfs,
+            cow,
+            rollback: rollback::RollbackWatch::open(&dot),
             has_compact_meta: features.has_compact_meta,
             has_coded: features.has_fragments,
             upgrade: upgrade::Upgrade::new(features.has_cluster_7),

@@ -163,7 +163,7 @@ impl SyncCalls {
             Some(_) | None => fs::finish_writeback(older).map(|()| current)?,
         };
         let now = Timespec { tv_sec: 0, tv_nsec: rustix::fs::UTIME_NOW };
-        fs::futimens(synced, &Timestamps { last_access: now, last_modification: now })?;
+        synced.unless_full_zfs(fs::futimens(synced, &Timestamps { last_access: now, last_modification: now }))?;
         fs::fsync(synced)?;
         if self.fast_commit_counts.as_deref().is_some_and(may_commit_fast) { fs::fsync(&self.root) } else { Ok(()) }
     }

@@ -17,9 +17,10 @@ const LOOKED_AT_MAX: usize = 64;
 /// The handles from which they are chosen.
 const LISTED_MAX: usize = 1_024;
 
-/// Whether the brick's own directories were removed while it is open. Asks no disk.
+/// Whether the brick's own directories were removed or rolled back while it is open. Asks no disk.
 pub fn is_wiped(store: &PosixStore) -> bool {
-    [&*store.tmp, &store.handles].into_iter().any(|dir| fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
+    store.rollback.has_happened()
+        || [&*store.tmp, &store.handles].into_iter().any(|dir| fs::fstat(dir).is_ok_and(|stat| stat.st_nlink == 0))
 }
 
 /// Whether it was emptied a moment ago, at the price of one fstat(2) where it was not. An effect sets the mtime of the root

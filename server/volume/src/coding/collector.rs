@@ -16,6 +16,7 @@ use brickfs_common::coding::Geometry;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::Gfid;
 use brickfs_set::Stop;
+use brickfs_set::coding::is_nearly_full;
 use brickfs_set::replication::shard::Shard as _;
 #[cfg(feature = "simulated")]
 use brickfs_store::sim::mistakes::Mistake;
@@ -28,6 +29,10 @@ pub async fn collect_files(term: &Term, geometry: Geometry, files: &[Gfid], kept
     // The listings would be in vain, perhaps for days.
     keepers::check_answerable(term)?;
     let group = term.group(geometry)?;
+    // `reset-set` may continue with a replica that is absent now, and would need the fragments that its maps refer to.
+    if !term.with(|engine| Ok(is_nearly_full(engine)))? {
+        check_whole(term, &group)?;
+    }
     let reachable = Vec::from_iter(group.iter().copied().filter(|holder| holder.is_in_sync));
     let list = |holder: &Holder| holder.list(&term.volume, Ask::ListFiles(term.set, files.to_vec()));
     let listings = join_all(reachable.iter().map(list)).await;

@@ -119,11 +119,12 @@ pub fn answer(brick: &Path, snapshots: &Snapshots, question: Question) -> Result
     Ok(answer)
 }
 
-/// Takes those out of some sorted keys that any tree on one replica keeps.
+/// Takes those out of some sorted keys that any tree on one replica keeps. Adds those of its files that are set aside to `aside`.
 pub async fn take_kept(
     volume: &Volume,
     replica: Holder,
     keys: &mut Vec<FragmentKey>,
+    aside: &mut BTreeSet<FragmentKey>,
 ) -> Result<Vec<FragmentKey>, Stop> {
     let (mut taken, mut after) = (Vec::new(), None);
     while !keys.is_empty() {
@@ -131,7 +132,12 @@ pub async fn take_kept(
         let Reply::Keepers(answer) = replica.ask(volume, Ask::Keepers(question)).await? else {
             return Err(Errno::EPROTO.into());
         };
-        taken.extend(keys.extract_if(.., |key| answer.kept.iter().any(|(_, kept)| kept.contains(key))));
+        for (keeper, kept) in answer.kept {
+            match keeper {
+                Some(_) => taken.extend(keys.extract_if(.., |key| kept.contains(key))),
+                None => aside.extend(kept),
+            }
+        }
         let Some(last) = answer.last else { break };
         after = Some(last);
     }

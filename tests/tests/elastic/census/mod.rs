@@ -73,7 +73,7 @@ fn soak_no_file_is_missing_doubled_or_wrong_on_a_distributed_replicate_volume() 
 }
 
 #[test]
-fn no_file_is_missing_doubled_or_wrong_on_a_distribute_volume() {
+fn soak_no_file_is_missing_doubled_or_wrong_on_a_distribute_volume() {
     case(MOUNT, |case| census(case, 1, 1));
 }
 

@@ -178,7 +178,8 @@ fn a_shape_that_cannot_work_is_refused_and_bricks_may_be_given_node_by_node() {
     case(MOUNT, |case| {
         let mut volume = Dispersed::cluster(case, 3)?;
         volume.bricks = volume.new_disks("crowded", &[1, 1, 1, 2, 2, 3], 100)?;
-        let refusals: [(&[&str], &str); 3] = [
+        let refusals: [(&[&str], &str); 4] = [
+            (&["disperse", "6", "redundency", "2"], "'redundency' is not a brick"),
             (&["--disperse", "6", "--redundancy", "3"], "the nearest shapes are 'disperse 6 redundancy 2'"),
             (&["--disperse", "5"], "whole groups of 5 bricks"),
             (&["--disperse", "6"], "has 3 bricks of one group"),
@@ -190,7 +191,9 @@ fn a_shape_that_cannot_work_is_refused_and_bricks_may_be_given_node_by_node() {
         ensure!(!volume.bricks.iter().any(|brick| path_of(brick).exists()), "a refusal has left a brick");
 
         volume.bricks = volume.new_disks("disk", &[1, 1, 2, 2, 3, 3], 100)?;
-        volume.create(&["--disperse", "6", "--redundancy", "2"])?.ok()?;
+        volume.create(&["disperse", "6", "redundancy", "2"])?.ok()?;
+        let options = volume.run("volume get", &["coding"])?.ok()?;
+        ensure!(options.split_whitespace().any(|word| word == "4+2"), "{options}");
         let info = volume.run("volume info", &[])?.ok()?;
         ensure!(info.contains("Type: Disperse\n") && info.contains("Number of Bricks: 1 x (4 + 2) = 6\n"), "{info}");
         volume.wait("two bricks may fail", |status| {
@@ -199,6 +202,10 @@ fn a_shape_that_cannot_work_is_refused_and_bricks_may_be_given_node_by_node() {
         let mount = volume.mount("m")?;
         let size = statvfs(mount.path()).map(|stat| stat.f_blocks * stat.f_frsize)?;
         ensure!(size == 400 * MIB as u64, "df shows {size} bytes");
+        let location = volume.run("volume locate", &["/"])?.ok()?;
+        ensure!(location.contains("brickctl recover"), "{location}");
+        let answer = volume.run("volume reset", &["coding"])?.ok()?;
+        ensure!(answer.contains("turned back into replicas"), "{answer}");
         mount.unmount()
     });
 }
@@ -240,6 +247,26 @@ fn one_copy_fills_nine_tenths_of_the_free_space_long_before_its_data_is_idle() {
             volume.json("volume status", &[])?["problems"].to_string().contains("cannot-thaw"),
             "no problem is shown"
         );
+        Ok(())
+    });
+}
+
+#[test]
+fn two_bricks_of_a_group_on_one_disk_need_force_and_count_as_one_failure() {
+    case(MOUNT, |case| {
+        let mut volume = Dispersed::cluster(case, 3)?;
+        let apart = volume.new_disks("disk", &[1, 2, 3, 1, 2, 3], 100)?;
+        let beside = format!("{}-too", apart[0]);
+        volume.bricks = [&apart[..3], std::slice::from_ref(&beside), &apart[4..]].concat();
+        let line = volume.create(&["--disperse", "6"])?.refused(1)?;
+        ensure!(line.contains("is on the same disk as"), "{line}");
+
+        volume.create(&["--disperse", "6", "--force"])?.ok()?;
+        volume.wait_problem("shared-disk", 1)?;
+        volume.run("volume replace-brick", &[&beside, &apart[3]])?.ok()?;
+        volume.wait("two disks may fail", |it| it["healthy"] == true && it["coding"]["failures_left"] == 2)?;
+        let line = volume.run("volume replace-brick", &[&apart[3], &format!("{}-again", apart[0])])?.refused(1)?;
+        ensure!(line.contains("is on the same disk as"), "{line}");
         Ok(())
     });
 }

@@ -100,13 +100,13 @@ fn any_four_of_six_bricks_give_the_whole_tree_and_stay_unchanged() {
         let before = inodes(&bricks)?;
         for lost in [[0, 1], [4, 5], [2, 3], [0, 5]] {
             let given = Vec::from_iter((0..6).rev().filter(|it| !lost.contains(it)).map(|it| &bricks[it]));
-            let (to, ran) = recover(case, &given, &[], 0)?;
+            let (to, ran) = recover(case, &given, &[], 3)?;
             wanted.must_equal(&Tree::of(&to, Detail::Everything)?)?;
             ensure!(data_ranges(&to.join("special/sparse"))? == vec![4 * MIB..5 * MIB; 1], "the holes are filled");
             must_say(&ran, "Without checksums:  0")?;
         }
 
-        let (to, _) = recover(case, &bricks[1..5], &["--path", "/special/moved/large"], 0)?;
+        let (to, _) = recover(case, &bricks[1..5], &["--path", "/special/moved/large"], 3)?;
         must_hold(&to.join("special/moved/large"), &contents(case, 5, MIB + 1000))?;
         ensure!(Tree::of(&to, Detail::Contents)?.0.len() == 3, "more than the path was restored");
 
@@ -193,7 +193,7 @@ fn synced_changes_of_a_coded_file_are_restored_from_read_only_disks_after_a_powe
             mount_remount(disk.path(), MountFlags::RDONLY, "").at(disk.path())?;
         }
         for given in [&bricks[..2], &bricks[1..]] {
-            let (to, ran) = recover(case, given, &[], 0)?;
+            let (to, ran) = recover(case, given, &[], 3)?;
             must_hold(&to.join("file"), &data)?;
             must_say(&ran, "was not shut down cleanly")?;
             must_say(&ran, "Without checksums:  0")?;
@@ -222,15 +222,40 @@ fn the_most_recent_replica_is_read_and_a_stale_one_lends_only_verified_data() {
         must_hold(&to.join("changed"), &new)?;
         must_say(&ran, &format!("{} is older", bricks[0].display()))?;
         ensure!(!to.join("deleted").exists() && !ran.stderr.contains("stale"), "{}", ran.stderr);
-        let (to, ran) = recover(case, &bricks[..1], &[], 0)?;
+        let (to, ran) = recover(case, &bricks[..1], &[], 3)?;
         must_hold(&to.join("changed"), &old)?;
         must_say(&ran, "set 0 may be stale")?;
+        // A replica that has stopped cleanly does not know either whether the other one went on.
+        must_say(&recover(case, &bricks[1..2], &[], 3)?.1, "set 0 may be stale")?;
 
         ["changed", "same"].iter().try_for_each(|name| spoil(&bricks[1].join(name), 0))?;
         let (to, ran) = recover(case, &bricks[..2], &[], 1)?;
         must_hold(&to.join("same"), &old)?;
         ensure!(!to.join("changed").exists(), "the stale replica has filled the gap: {}", ran.stderr);
         Ok(())
+    });
+}
+
+#[test]
+fn an_old_copy_of_a_disk_gives_a_warning_for_each_name_that_has_changed_since() {
+    case(MOUNT, |case| {
+        let mut volume = Coded::start(case, 3, None)?;
+        let data = contents(case, 0, CELL);
+        volume
+            .on_new_mount(|root| ["deleted", "same"].iter().try_for_each(|it| write_synced(&root.join(it), &data)))?;
+        volume.copies.nodes.brickctl(1, &["volume", "sync", VOLUME])?.ok()?;
+        let copy = volume.copies.dir.join("old-copy");
+        volume.copies.nodes.pause(3)?;
+        shell(r#"cp -a "$1" "$2""#, &[&volume.bricks()[2], &copy])?.ok()?;
+        volume.copies.nodes.resume(3)?;
+        volume.on_new_mount(|root| fs::remove_file(root.join("deleted")).at(root))?;
+        let bricks = kill_all(&mut volume)?;
+        // On a slow machine, the pause may have started another epoch.
+        fs::copy(bricks[0].join(".brickfs/past"), copy.join(".brickfs/past")).at(&copy)?;
+
+        let (to, ran) = recover(case, &[&bricks[0], &copy], &[], 3)?;
+        must_say(&ran, &format!("deleted: {} has it, but {} does not", copy.display(), bricks[0].display()))?;
+        must_hold(&to.join("same"), &data)
     });
 }
 

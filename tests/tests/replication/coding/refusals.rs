@@ -1,13 +1,12 @@
-//! What coding does not support: bricks on ext4. The options are hidden.
+//! What coding does not support: bricks on ext4.
 
 use super::volume::{Coded, SMALL_SEGMENTS};
 use anyhow::ensure;
 use brickfs_tests::case::case;
 use brickfs_tests::copies::VOLUME;
 use brickfs_tests::loop_fs::{Kind, LoopFs};
-use brickfs_tests::needs::{LOOP_MOUNT, MOUNT};
+use brickfs_tests::needs::LOOP_MOUNT;
 use brickfs_tests::nodes::brick_on;
-use brickfs_tests::run::{program, shell};
 
 #[test]
 fn bricks_on_ext4_are_refused_in_one_line_and_nothing_is_changed() {
@@ -35,29 +34,5 @@ fn bricks_on_ext4_are_refused_in_one_line_and_nothing_is_changed() {
             )?
             .ok()?;
         must_refuse(&["volume", "set", "other", "coding", "2+1"])
-    });
-}
-
-#[test]
-fn no_help_text_names_the_coding_options() {
-    case(MOUNT, |case| {
-        let volume = Coded::start(case, 3, None)?;
-        let brickctl = |args: &[&str]| volume.copies.nodes.brickctl(1, args);
-        // The manual pages have the help of every command.
-        let script = r#""$1" --write-manual "$2" && find "$2" -type f -exec cat {} +"#;
-        let texts = [
-            shell(script, &[&program("brickctl")?, &case.in_memory()?])?.ok()?,
-            brickctl(&["volume", "set", "--help"])?.ok()?,
-            brickctl(&["volume", "get", VOLUME, "all"])?.ok()?,
-            brickctl(&["volume", "set", VOLUME, "codin", "2+1"])?.stderr,
-        ];
-        ensure!(texts[2].contains("min-in-sync"), "this is no list of options: {}", texts[2]);
-        for text in texts {
-            ensure!(!text.is_empty());
-            let names_it = |line: &&str| line.split(|c: char| !c.is_alphabetic()).any(|word| word == "coding");
-            let lines = Vec::from_iter(text.lines().filter(names_it));
-            ensure!(lines.is_empty(), "{lines:#?}");
-        }
-        Ok(())
     });
 }

@@ -3,10 +3,11 @@
 
 use crate::{Propose, Volume};
 use brickfs_cluster::command::Command;
-use brickfs_cluster::command::coding::{CODING, spell};
+use brickfs_cluster::command::coding::spell;
 use brickfs_common::coding::Geometry;
 use brickfs_common::errno::Errno;
 use brickfs_common::ids::SetId;
+use brickfs_common::volume_spec::CODING;
 use brickfs_set::SetEngine;
 use brickfs_set::replication::shard::Shard as _;
 use brickfs_store::fragments::{list, repair};

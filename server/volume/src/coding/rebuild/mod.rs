@@ -237,13 +237,14 @@ impl Rebuilder {
     /// Drops the bad fragments that are no longer needed, stores the list, and has them tried again. Returns whether that is due.
     async fn tend_flaws(&mut self) -> bool {
         let (site, now) = (&self.site, Instant::now());
-        let flaws = Vec::from_iter(site.holdings.with(|holdings| holdings.flaws().clone()).into_keys());
+        let known = site.holdings.with(|holdings| holdings.flaws().clone());
+        let flaws = Vec::from_iter(known.keys().copied());
         if self.prune_at <= now {
             self.prune_at = now + PRUNE_EVERY;
             // Without an answer, the flaws stay.
-            if let Ok(needed) = restore::needed(site, &flaws).await {
-                let unneeded = flaws.iter().filter(|key| !needed.contains(key));
-                site.holdings.with(|holdings| unneeded.for_each(|key| _ = holdings.settle(*key, None)));
+            if let Ok(users) = restore::users(site, &flaws).await {
+                let unneeded = known.iter().filter(|(key, flaw)| !users.need(key, **flaw == Flaw::Lost));
+                site.holdings.with(|holdings| unneeded.for_each(|(key, _)| _ = holdings.settle(*key, None)));
             }
         }
         if flaws != self.saved_flaws {
@@ -361,7 +362,10 @@ impl Rebuilder {
             }
             None => pass.list(&self.site).await?,
         };
-        job.set_progress(pass.share(&self.site));
+        match pass.share(&self.site) {
+            Some(share) => job.set_progress(share),
+            None => job.forget_progress(),
+        }
         if let Purpose::Rebuild(run) | Purpose::Scrub(run) = pass.purpose
             && self.save_at <= Instant::now()
         {

@@ -8,6 +8,7 @@ use brickfs_common::errno::Errno;
 use brickfs_common::ids::{Gfid, SetId};
 use brickfs_set::Stop;
 use brickfs_set::coding::Position;
+use brickfs_set::scrub::is_transient;
 use brickfs_store::fragments::{Listing, repair};
 use brickfs_store::walker::{Area, Walker};
 use futures::future::join_all;
@@ -78,11 +79,14 @@ impl Pass {
         Progress { next: checking.map(|key| (key.set, key.gfid)).or(self.progress.next), ..self.progress }
     }
 
-    /// The share that is done, from 0 to 1. Gfids are random.
-    pub fn share(&self, site: &Site) -> f64 {
-        let Some((set, gfid)) = self.saved().next.filter(|(set, _)| *set != MAPS) else { return 1.0 };
+    /// The share that is done, from 0 to 1. Gfids are random. It is unknown once a rebuild has had to leave fragments for later.
+    pub fn share(&self, site: &Site) -> Option<f64> {
+        if matches!(self.purpose, Purpose::Rebuild(_)) && (self.progress.has_deferred || site.has_deferred()) {
+            return None;
+        }
+        let Some((set, gfid)) = self.saved().next.filter(|(set, _)| *set != MAPS) else { return Some(1.0) };
         let in_set = f64::from(u16::from_be_bytes([gfid.0[0], gfid.0[1]])) / 65_536.0;
-        (f64::from(set.0.saturating_sub(first_set(site))) + in_set) / f64::from(site.geometry.sets_per_group())
+        Some((f64::from(set.0.saturating_sub(first_set(site))) + in_set) / f64::from(site.geometry.sets_per_group()))
     }
 
     /// Fills the queue from the next listing, which may leave it empty. Returns false at the end.
@@ -121,8 +125,14 @@ impl Pass {
         let (found, walker) = site.on_disk(walk).await?;
         let mut state = site.volume.lock();
         let (store, mut keys) = (state.brick(site.set).ok_or(Stop::UNAVAILABLE)?.store(), Vec::new());
-        // The store itself reports a map that cannot be read.
-        for (gfid, map) in found.iter().filter_map(|file| Some((file.gfid, store.row_map(&file.gfid).ok()??))) {
+        for gfid in found.iter().map(|file| file.gfid) {
+            let map = match store.row_map(&gfid) {
+                Ok(Some(map)) => map,
+                // The next step starts from the same position, with a new walker.
+                Err(error) if is_transient(error) => return Err(error.into()),
+                // The file is plain or gone, or the store has registered it as unreadable.
+                Ok(None) | Err(_) => continue,
+            };
             keys.extend(map.within(0..u64::MAX).map(|(segment, it)| FragmentKey {
                 set: site.set,
                 gfid,

@@ -16,6 +16,7 @@ use brickfs_set::scrub::is_transient;
 use brickfs_store::fragments::repair::{self, OTHER_CODE};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// The file data that is fetched in one step, and the number of steps in flight.
@@ -29,7 +30,7 @@ pub enum Checked {
     Good(u64),
     /// The same after it has been restored.
     Restored { bytes: u64, was_missing: bool },
-    /// It is bad, but nothing refers to it.
+    /// It is bad, but nothing needs it.
     Unneeded,
     /// It is bad, and the other bricks cannot supply it.
     Bad(Flaw),
@@ -60,16 +61,33 @@ pub async fn check(site: &Site, key: FragmentKey) -> Result<Checked, Stop> {
             Ok((bytes, true)) => return Ok(Checked::Restored { bytes, was_missing: error == Errno::ENOENT }),
             Err(failure) => failure,
         };
-        if needed(site, &[key]).await?.is_empty() {
+        if !users(site, &[key]).await?.need(&key, checked == Checked::Bad(Flaw::Lost)) {
             return Ok(Checked::Unneeded);
         }
     }
     Ok(checked)
 }
 
-/// Those of some sorted fragments that a file, an image or anything else refers to.
-pub async fn needed(site: &Site, keys: &[FragmentKey]) -> Result<Vec<FragmentKey>, Stop> {
-    let mut all = Vec::new();
+/// What refers to some fragments.
+#[derive(Default)]
+pub struct Users {
+    /// The fragments of files, of images and of previous contents.
+    served: BTreeSet<FragmentKey>,
+    /// Those of files that a heal or a reset has set aside.
+    aside: BTreeSet<FragmentKey>,
+}
+
+impl Users {
+    /// Whether a bad fragment is a flaw of the volume. A stale brick sets files aside that were deleted and collected long ago,
+    /// so the loss of their fragments is none.
+    pub fn need(&self, key: &FragmentKey, is_lost: bool) -> bool {
+        self.served.contains(key) || !is_lost && self.aside.contains(key)
+    }
+}
+
+/// Finds what refers to some sorted fragments.
+pub async fn users(site: &Site, keys: &[FragmentKey]) -> Result<Users, Stop> {
+    let mut users = Users::default();
     for keys in keys.chunk_by(|one, next| one.set == next.set).flat_map(|keys| keys.chunks(KEYS_MAX)) {
         // A key of another group has nothing to do with this brick.
         let Some(primary) = site.primary_of(keys[0].set)? else { continue };
@@ -77,13 +95,13 @@ pub async fn needed(site: &Site, keys: &[FragmentKey]) -> Result<Vec<FragmentKey
             return Err(Errno::EPROTO.into());
         };
         let mut others = Vec::from_iter(keys.iter().copied().filter(|key| !needed.contains(key)));
-        all.extend(needed);
+        users.served.extend(needed);
         let group = calls::group(&site.volume.lock(), site.geometry, site.set)?;
         for replica in group.into_iter().filter(|holder| holder.set == keys[0].set && holder.is_in_sync) {
-            all.extend(keepers::take_kept(&site.volume, replica, &mut others).await?);
+            users.served.extend(keepers::take_kept(&site.volume, replica, &mut others, &mut users.aside).await?);
         }
     }
-    Ok(all)
+    Ok(users)
 }
 
 /// Returns the size of the cells, and whether they were still needed.
