@@ -2,7 +2,7 @@
 """Run one workload in any mounted directory, so that two file systems can be compared.
 
 Each case prints `label case value unit`; larger is always better. Before each cold case the script runs the
---remount command and drops the kernel's caches for the whole machine. docs/performance.md describes the cases.
+--remount command and drops the kernel's caches for the whole machine. benches/README.md describes the cases.
 """
 
 import argparse

@@ -25,7 +25,7 @@ from pathlib import Path
 import disk_workloads as work
 from disks import Disk, new_disk
 from harness import add_run_arguments, eventually, sh
-from over_network import MOUNT, SYSTEMS, Lab, add_lab_arguments, coding_command, lab_of, namespace, network
+from over_network import MOUNT, SYSTEMS, Lab, add_lab_arguments, coding_steps, lab_of, namespace, network
 
 # Each case, with the one that writes its files.
 CASES = {
@@ -140,18 +140,22 @@ def run_cases(lab: Lab, system: str, model: str, args: argparse.Namespace) -> Fi
                 check_replicas(lab, system, name)
                 site.flush()
 
+        hurry_coding, await_coding, relax_coding = coding_steps(lab, system)
+
         def write_and_code() -> int:
             mib = work.copy(site.source, [MOUNT / "coded"], args.mib)
-            sh(coding_command(lab, system))
+            sh(await_coding)
             return mib
 
         site.flush()
         if lab.redundancy:
+            sh(hurry_coding)
             case("write_coded_mib", write_and_code)
+            sh(relax_coding)
         case("write_mib", lambda: work.copy(site.source, [image], args.mib))
         case("write_8_files_mib", lambda: work.copy(site.source, eight, args.mib // 8))
         case("write_small_16", lambda: work.small_files(MOUNT, args.files, work.store))
-        sh(coding_command(lab, system))
+        sh(f"{hurry_coding} && {await_coding} && {relax_coding}")
         if any("cold" in name for name in args.only):
             site.empty_caches()
         case("read_cold_small_16", lambda: work.small_files(MOUNT, args.files, Path.read_bytes))

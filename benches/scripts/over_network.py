@@ -272,17 +272,23 @@ SYSTEMS: dict[str, Callable[[Lab], str]] = {
 }
 
 
-def coding_command(lab: Lab, system: str) -> str:
-    """The command that has BrickFS code all its data now, and waits for that. GlusterFS codes data as it is written."""
+def coding_steps(lab: Lab, system: str) -> tuple[str, str, str]:
+    """The commands that have BrickFS code data after a second, wait until it has, and restore the default."""
     if not (lab.redundancy and system.startswith("brickfs")):
-        return "true"
-    option, status = f"{lab.admin} volume set bench", f"{lab.admin} volume status bench"
-    # A new idle time makes each primary count its waiting data again, and that shows in the status within a second.
+        # GlusterFS codes data as it is written.
+        return "true", "true", "true"
+    status = f"{lab.admin} volume status bench"
     return (
-        f"{option} job-budget 100% && {option} coding-idle 1s && sleep 1 && "
-        f"timeout 600 sh -c 'until {status} | grep -q \"waiting: 0 B\"; do sleep 0.1; done' && "
-        f"{option} coding-idle 60s && {lab.admin} volume reset bench job-budget"
+        # A new idle time makes each primary count its waiting data again, and the status shows none until then.
+        f"{lab.admin} volume set bench coding-idle 1s && sleep 5",
+        f"timeout 600 sh -c 'until {status} | grep -q \"waiting: 0 B\"; do sleep 0.1; done'",
+        f"{lab.admin} volume reset bench coding-idle",
     )
+
+
+def coding_command(lab: Lab, system: str) -> str:
+    """The command that has BrickFS code all its data now, and waits for that."""
+    return " && ".join(coding_steps(lab, system))
 
 
 def measure(lab: Lab, system: str, args: argparse.Namespace) -> Rates:
