@@ -66,15 +66,16 @@ esac
 optimised=(--config "$PWD/.config/optimised.toml")
 case "${OPTIMISE:=auto}" in
   0) optimised=() ;;
-  1 | auto) ;;
+  1) optimised+=(--config 'build.rustc-workspace-wrapper=""') ;;
+  auto) ;;
   *) refuse "OPTIMISE must be 0 or 1" ;;
 esac
 
-# Among the unit tests, only the simulations run for longer than it takes to optimise them.
+# Unit tests use the optimised libraries if the integration tests need those anyway. The simulations always use them.
 plain_packages=() optimised_packages=()
 for candidate in "${crates[@]}"; do
-  case "$OPTIMISE:$candidate" in
-    1:* | auto:sim | auto:replication) optimised_packages+=("--package=brickfs-$candidate") ;;
+  case "$OPTIMISE:$candidate:${targets[*]:+programs}" in
+    1:* | auto:sim:* | auto:replication:* | auto:*:programs) optimised_packages+=("--package=brickfs-$candidate") ;;
     *) plain_packages+=("--package=brickfs-$candidate") ;;
   esac
 done
@@ -118,7 +119,7 @@ skip_impossible_tests() {
 trap 'exit 130' INT
 workspace=(--workspace --exclude brickfs-benches)
 [ -z "${plain_packages[*]}" ] || run_stage "unit tests" "${plain_packages[@]}" --tests
-[ -z "${optimised_packages[*]}" ] || run_stage "optimised unit tests" "${optimised[@]}" "${optimised_packages[@]}" --tests
+[ -z "${optimised_packages[*]}" ] || run_stage "unit tests on the optimised libraries" "${optimised[@]}" "${optimised_packages[@]}" --tests
 if [ -n "${targets[*]}" ]; then
   integration=("${optimised[@]}" --package=brickfs-tests "${targets[@]}")
   "$cargo" build "${optimised[@]}" "${workspace[@]}" --bins --example clean_up

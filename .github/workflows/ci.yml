@@ -1,5 +1,5 @@
-# Runs .ci/run on Debian 12, and every night 'make audit' and the parts of 'make release-check'. The Kubernetes test is
-# left out, because it needs version 1 control groups, which these runners lack.
+# Runs .ci/run on Debian 12, and every night 'make audit' and three parts of 'make release-check'. The Kubernetes test
+# needs version 1 control groups, which these runners lack.
 # The tests need root, FUSE, loop devices and namespaces, so the container is privileged.
 name: CI
 
