@@ -1,4 +1,4 @@
-# A guest script for run.sh: a playground on XFS, a local and a remote mount, a restart, an upgrade and a snapshot.
+# A guest script for run.sh: a replicated volume on XFS, a local and a remote mount, a restart, an upgrade and a snapshot.
 # shellcheck shell=bash
 set -Eeuo pipefail
 : "${BRICKFS_GUEST:?this script formats a disk, so run it only through tests/kernel/run.sh}"
@@ -44,7 +44,7 @@ step "start a playground"
 mkdir /disk /mnt/{local,remote,snapshot}
 mkfs.xfs -q /dev/vda
 mount -t xfs /dev/vda /disk
-ctl playground start --bricks 2 --base-port "${server#*:}" --no-mount
+ctl playground start --nodes 2 --bricks 4 --replica 2 --base-port "${server#*:}" --no-mount
 
 step "mount through the Unix socket and over TLS"
 ctl client add remote --volume demo --out /tmp/bundle
@@ -57,6 +57,10 @@ step "write, fsync, and read on the other mount"
 seq 30000 >/tmp/data
 dd if=/tmp/data of=/mnt/local/data bs=64k conv=fsync status=none
 cmp /tmp/data /mnt/remote/data
+mapfile -t replicas < <(find "$playground" -type f -name data)
+test "${#replicas[@]}" = 2
+cmp /tmp/data "${replicas[0]}"
+cmp /tmp/data "${replicas[1]}"
 
 step "link, rename and remove"
 mkdir -p /mnt/local/old/sub
