@@ -18,7 +18,8 @@ SOAK_ROUNDS ?= 10
 LIFETIME_SECONDS ?= 7200
 SIM_SEEDS ?= 10000
 
-# A directory with programs that install, deb, rpm, image, kubernetes-test and kernel-test take instead of building them.
+# A directory with programs that install, deb, rpm, image, and the tests of the kernel and of deployments take instead of
+# building them.
 INSTALL_FROM ?=
 # Where 'make deb' puts the packages, and further options for cargo-deb, such as --fast or --deb-revision 2.
 DEB_DIR ?= target/debian
@@ -26,11 +27,22 @@ DEB_FLAGS ?=
 # The same for 'make rpm' and rpmbuild, such as --define 'brickfs_release 2'.
 RPM_DIR ?= target/rpm
 RPM_FLAGS ?=
+# For another architecture than this machine's, 'make deb' and 'make rpm' need its Rust target, its programs in INSTALL_FROM,
+# and this machine's programs, which write the manual pages.
+TARGET ?=
+NATIVE_FROM ?= $(or $(INSTALL_FROM),target/release)
+STRIP = $(if $(TARGET),$(subst -unknown-,-,$(TARGET))-)strip
+# Where 'make dist' puts a release, the GnuPG key that signs it (by default GnuPG's own choice), and the programs.
+DIST_DIR ?= target/dist
+SIGNING_KEY ?=
+ARM64 := aarch64-unknown-linux-gnu
+AMD64_FROM ?=
+ARM64_FROM ?=
 # The name of the image that 'make image' builds for Kubernetes, and its archive.
 IMAGE ?= brickfs:$(VERSION)
 IMAGE_ARCHIVE ?= target/brickfs-image.tar
 
-# PROGRAM:PACKAGE. A Debian package counts as missing when its program is.
+# PROGRAM:PACKAGE. A Debian package counts as missing when its program, or the file with this path, is.
 RUN_PACKAGES := fusermount3:fuse3 nft:nftables mkfs.erofs:erofs-utils mkfs.ext4:e2fsprogs
 TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.btrfs:btrfs-progs fio:fio git:git \
   sqlite3:sqlite3 dbench:dbench strace:strace ip:iproute2 rsync:rsync lxc-start:lxc newuidmap:uidmap \
@@ -38,6 +50,8 @@ TEST_PACKAGES := getfattr:attr getfacl:acl losetup:mount mkfs.xfs:xfsprogs mkfs.
   mdb_load:lmdb-utils fincore:util-linux-extra
 SYSTEM_PACKAGES := stress-ng:stress-ng dpkg-shlibdeps:dpkg-dev chromium:chromium debootstrap:debootstrap \
   smbclient:smbclient nfs-ls:libnfs-utils rpmbuild:rpm
+DIST_PACKAGES := aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu /usr/aarch64-linux-gnu/include/stdio.h:libc6-dev-arm64-cross \
+  dpkg-shlibdeps:dpkg-dev apt-ftparchive:apt-utils rpmbuild:rpm xz:xz-utils gpg:gpg gpg-agent:gpg-agent
 # The NFS and SMB servers, which are unpacked instead of installed.
 GATEWAY_PACKAGES := nfs-ganesha nfs-ganesha-vfs rpcbind samba samba-common-bin samba-vfs-modules
 # GlusterFS, whose bricks the adoption test takes over. It is unpacked too.
@@ -65,7 +79,7 @@ FUZZ_RUN = $(if $(shell rustup toolchain list 2>/dev/null | grep '^nightly-[a-z]
 TOOLS := target/tools
 # The commits of the releases that 'make upgrade-test' builds: 6cc6677d is 0.5.0, a2e22de7 is 0.4.0, 83c2627 is 0.3.0, 2a782fa is 0.2.0.
 PREVIOUS_RELEASE := 6cc6677d a2e22de7
-RELEASE_CHECKS := soak-test upgrade-test kubernetes-test kernel-test
+RELEASE_CHECKS := soak-test upgrade-test kubernetes-test kernel-test dist-test ansible-test docker-test vm-test
 # Has benchmarks alone, whose library takes long to build.
 NOT_TESTED := --exclude brickfs-benches
 # With an example among its targets, Cargo resolves the features as it does for tests, which then rebuild no dependency.
@@ -76,7 +90,7 @@ POSTGRESQL := $(if $(wildcard /usr/lib/postgresql/*/bin/pg_amcheck),,$(TOOLS)/po
 
 .PHONY: help run-deps deps system-deps downloads tools system-tools nextest deb-tools rpm-tools fuzz-tools root build \
   build-optimised release try test test-system release-check $(RELEASE_CHECKS) check lint lint-scripts reference \
-  verify fix audit bench sim fuzz soak lifetime image deb rpm install uninstall clean
+  verify fix audit bench sim fuzz soak lifetime image deb rpm dist-deps dist-check release-arm64 dist install uninstall clean
 # Only one apt-get can run at a time, and Cargo uses all cores by itself.
 .NOTPARALLEL:
 
@@ -91,11 +105,15 @@ help:
 	@echo "  AREA=posix   one area: $(notdir $(wildcard tests/tests/*)) unit"
 	@echo "  TEST=text    the tests with this text in their name"
 	@echo "               A test that this machine cannot run is skipped; with ALLOWED_SKIPS= it fails."
-	@echo "make release-check  run these four, which CI leaves out (as root):"
+	@echo "make release-check  run these tests, which CI leaves out (as root):"
 	@echo "  make soak-test        each soak_ test once"
 	@echo "  make upgrade-test     build earlier releases from git history, and upgrade a cluster from each"
 	@echo "  make kubernetes-test  the image and the manifests under a real kubelet (needs micromamba and cgroup v1)"
-	@echo "  make kernel-test      a smoke test, outages, open readers and disk flushes on Debian 12's own kernel, in qemu"
+	@echo "  make kernel-test      a smoke test, outages, open readers, disk flushes and ZFS on Debian 12's own kernel, in qemu"
+	@echo "  make dist-test        'make dist', apt on fresh Debian roots, and the arm64 programs in qemu"
+	@echo "  make ansible-test     ansible-lint, and the role on the manual's machines"
+	@echo "  make docker-test      the page on Docker, Compose and Swarm, with a real engine (needs micromamba)"
+	@echo "  make vm-test          the page on virtual machines, with qemu and libvirt"
 	@echo "make check     lint, then run the unit tests, simulations and style checks that need no root"
 	@echo "make lint      check formatting, run clippy, and check the Python scripts with ruff and mypy"
 	@echo "make audit     check the dependencies' advisories, licences and sources (needs access to github.com)"
@@ -110,6 +128,7 @@ help:
 	@echo "make tools     install what 'make test' needs; 'make system-tools' adds what 'make test-system' needs (as root)"
 	@echo "make deb       build the server, client and CLI packages for Debian into $(DEB_DIR)"
 	@echo "make rpm       build the same packages for Fedora and RHEL into $(RPM_DIR)"
+	@echo "make dist      build a signed release for amd64 and arm64 into $(DIST_DIR) (on Debian 12 for x86-64)"
 	@echo "make image     build the container image IMAGE for Kubernetes into $(IMAGE_ARCHIVE)"
 	@echo "make install   programs to DESTDIR/PREFIX/bin, manual to DESTDIR/PREFIX/share/doc, mount helpers to DESTDIR/sbin"
 	@echo "make uninstall, make clean"
@@ -119,7 +138,7 @@ root:
 
 # Sets the shell variable 'missing' to those of these PROGRAM:PACKAGE pairs' packages that are not installed.
 find_missing = missing=""; for pair in $(1); do \
-  command -v "$${pair%%:*}" >/dev/null 2>&1 || missing="$$missing $${pair\#*:}"; done
+  command -v "$${pair%%:*}" >/dev/null 2>&1 || [ -f "/$${pair%%:*}" ] || missing="$$missing $${pair\#*:}"; done
 APT_GET := DEBIAN_FRONTEND=noninteractive apt-get -y -qq --no-install-recommends -o Dpkg::Options::=--force-confold
 APT_INSTALL := $(APT_GET) install
 # The libraries that these packages depend on, one on each line, with the versions that they require.
@@ -261,7 +280,7 @@ try: root run-deps build
 test: root $(if $(CRATE),deps nextest,tools)
 	@status=0; SUITE=main tests/run.sh || status=$$?; \
 	echo "'make test-system' runs the other tests of CI: long fault tests, gateways, packages and the manual."; \
-	echo "'make release-check' runs the soak, upgrade, Kubernetes and kernel tests."; \
+	echo "'make release-check' runs the soak, upgrade, kernel and deployment tests."; \
 	exit $$status
 
 test-system: root system-tools
@@ -277,6 +296,20 @@ soak-test: root system-tools
 
 kernel-test: root deps $(if $(INSTALL_FROM),,build-optimised)
 	tests/kernel/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/kernel
+
+ansible-test: root system-deps $(TOOLS)/machine $(if $(INSTALL_FROM),,build-optimised)
+	@$(call find_missing,jq:jq ssh:openssh-client gpg:gpg gpg-agent:gpg-agent apt-ftparchive:apt-utils); \
+	python3 -c "import ensurepip" 2>/dev/null || missing="$$missing python3-venv"; $(install_missing)
+	rm -rf $(TOOLS)/ansible/packages
+	$(MAKE) deb INSTALL_FROM="$(or $(INSTALL_FROM),target/debug)" DEB_DIR=$(TOOLS)/ansible/packages DEB_FLAGS=--fast
+	tests/ansible/run.sh $(TOOLS)/ansible/packages $(TOOLS)/ansible
+
+docker-test: root system-deps $(TOOLS)/machine $(if $(INSTALL_FROM),,build-optimised)
+	tests/docker/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/docker
+
+vm-test: root deps $(if $(INSTALL_FROM),,build-optimised)
+	@$(call find_missing,jq:jq qemu-img:qemu-utils); $(install_missing)
+	tests/vm/run.sh "$(or $(INSTALL_FROM),target/debug)" $(TOOLS)/kernel
 
 check: lint nextest
 	@ALLOWED_SKIPS= tests/run.sh --profile check
@@ -387,11 +420,11 @@ image: $(if $(INSTALL_FROM),,release)
 # Sets the shell variable 'work' to a temporary directory, and 'stage' to its subdirectory with the programs and the
 # generated files of the packages.
 define stage_packages
-set -e; work="$$(mktemp -d)"; trap 'rm -rf "$$work"' EXIT; stage="$$work/release"; \
+set -e; work="$$(mktemp -d)"; trap 'rm -rf "$$work"' EXIT; stage="$$work/$(TARGET)/release"; \
 mkdir -p "$$stage/lxc"; \
 for binary in $(BINARIES); do \
-  install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$$stage/"; \
-  "$(or $(INSTALL_FROM),target/release)/$$binary" --write-manual "$$stage/share"; \
+  install -m 0755 -s --strip-program=$(STRIP) "$(or $(INSTALL_FROM),target/release)/$$binary" "$$stage/"; \
+  "$(NATIVE_FROM)/$$binary" --write-manual "$$stage/share"; \
 done; \
 gzip -9nr "$$stage/share/man"; \
 packaging/notices.sh >"$$stage/THIRD-PARTY-NOTICES"; \
@@ -405,8 +438,9 @@ deb: deb-tools $(if $(INSTALL_FROM),,release)
 	[ -z "$$missing" ] || { echo "missing packages:$$missing; install them to build Debian packages" >&2; exit 1; }
 	@$(stage_packages); mkdir -p "$(DEB_DIR)"; \
 	for variant in server client cli; do \
-	  CARGO_TARGET_DIR="$$work" $(TOOLS)/bin/cargo-deb -p brickfs-packaging --variant $$variant --no-build --no-dbgsym \
-	    --output "$(DEB_DIR)/" $(DEB_FLAGS); \
+	  $(if $(TARGET),PATH="$(CURDIR)/packaging/cross:$$PATH") CARGO_TARGET_DIR="$$work" \
+	    $(TOOLS)/bin/cargo-deb -p brickfs-packaging --variant $$variant --no-build --no-strip --no-dbgsym \
+	    $(if $(TARGET),--target $(TARGET)) --output "$(DEB_DIR)/" $(DEB_FLAGS); \
 	done
 
 rpm-tools:
@@ -418,11 +452,34 @@ rpm-tools:
 rpm: rpm-tools $(if $(INSTALL_FROM),,release)
 	@$(stage_packages); mkdir -p "$(RPM_DIR)"; \
 	rpmbuild -bb --quiet packaging/brickfs.spec --dbpath "$$work/database" --define "_topdir $$work" --define "_tmppath $$work" \
+	  $(if $(TARGET),--target $(firstword $(subst -, ,$(TARGET)))-linux) \
 	  --define "_build_name_fmt %%{NAME}-%%{VERSION}-%%{RELEASE}.%%{ARCH}.rpm" \
 	  --define "brickfs_version $(subst -,~,$(VERSION))" --define "checkout $(CURDIR)" --define "stage $$stage" $(RPM_FLAGS); \
 	for package in "$$work"/RPMS/*.rpm; do mv "$$package" "$(RPM_DIR)/"; echo "$(RPM_DIR)/$${package##*/}"; done
 
+dist-deps:
+	@$(call find_missing,$(DIST_PACKAGES)); $(install_missing)
+
+# This comes before the hour of compiling.
+dist-check: dist-deps
+	@packaging/dist.sh --check "$(SIGNING_KEY)" "$(DIST_DIR)"
+
+release-arm64: dist-deps
+	@[ -d "$$($(or $(RUSTC),rustc) --print target-libdir --target $(ARM64))" ] || rustup target add $(ARM64)
+	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc $(CARGO) build --release --target $(ARM64) $(PROGRAMS)
+
+dist: dist-check deb-tools $(if $(AMD64_FROM),,release) $(if $(ARM64_FROM),,release-arm64)
+	+packaging/dist.sh "$(SIGNING_KEY)" "$(DIST_DIR)" $(VERSION) "$(or $(AMD64_FROM),target/release)" \
+	  "$(or $(ARM64_FROM),target/$(ARM64)/release)"
+
+dist-test: root system-deps dist-deps
+	+tests/dist/run.sh $(TOOLS)
+
+# Succeeds if the client's package is installed. It owns the mount helpers, and a file where 'make install' puts a link.
+HAS_PACKAGE = [ "$(PREFIX)" != /usr ] && [ -f "$(DESTDIR)/usr/bin/brickfs" ] && [ ! -L "$(DESTDIR)/usr/bin/brickfs" ]
+
 install: $(if $(INSTALL_FROM),,release)
+	@! { $(HAS_PACKAGE); } || { echo "$(DESTDIR)/usr/bin/brickfs belongs to another installation: remove the BrickFS packages first" >&2; exit 1; }
 	install -d "$(DESTDIR)$(PREFIX)/bin" "$(DESTDIR)/sbin"
 	mkdir -p "$(DESTDIR)/etc/brickfs"
 	for binary in $(BINARIES); do install -m 0755 "$(or $(INSTALL_FROM),target/release)/$$binary" "$(DESTDIR)$(PREFIX)/bin/" || exit 1; done
@@ -439,16 +496,19 @@ install: $(if $(INSTALL_FROM),,release)
 	install -D -m 0644 -t "$(SHARE)/brickfs/prometheus" deploy/prometheus/*
 	install -D -m 0644 -t "$(SHARE)/brickfs/grafana" deploy/grafana/*
 	install -D -m 0644 -t "$(SHARE)/brickfs/export" deploy/export/*
+	for file in $$(cd deploy && find ansible -type f); do install -D -m 0644 "deploy/$$file" "$(SHARE)/brickfs/$$file" || exit 1; done
 	install -D -m 0644 -t "$(SHARE)/doc/brickfs" *.md
 	install -D -m 0644 -t "$(SHARE)/doc/brickfs/docs" docs/*.*
 	install -D -m 0644 -t "$(SHARE)/doc/brickfs/docs/internals" docs/internals/*
 	ln -sfn ../../brickfs "$(SHARE)/doc/brickfs/deploy"
 
 uninstall:
-	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana" "$(SHARE)/brickfs/export"
+	rm -rf "$(SHARE)/doc/brickfs" "$(SHARE)/brickfs/prometheus" "$(SHARE)/brickfs/grafana" "$(SHARE)/brickfs/export" \
+	  "$(SHARE)/brickfs/ansible"
 	for binary in $(BINARIES); do rm -f "$(DESTDIR)$(PREFIX)/bin/$$binary"; done
 	if [ "$$(readlink "$(DESTDIR)/usr/bin/brickfs")" = "$(PREFIX)/bin/brickfs" ]; then rm -f "$(DESTDIR)/usr/bin/brickfs"; fi
-	rm -f $(HELPERS:%="$(DESTDIR)/sbin/%") $(UNITS:%="$(DESTDIR)/etc/systemd/system/%")
+	$(HAS_PACKAGE) || rm -f $(HELPERS:%="$(DESTDIR)/sbin/%")
+	rm -f $(UNITS:%="$(DESTDIR)/etc/systemd/system/%")
 	for file in deploy/lxc/*; do rm -f "$(DESTDIR)$(LXC_FILES)/$${file##*/}"; done
 
 clean:

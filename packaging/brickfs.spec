@@ -49,7 +49,7 @@ root="%{buildroot}"
 share="$root/usr/share"
 
 cd "%{stage}"
-install -D -m 0755 -s -t "$root/usr/bin" brickd brickfs brickctl brickfs-gluster-copy
+install -D -m 0755 -t "$root/usr/bin" brickd brickfs brickctl brickfs-gluster-copy
 install -D -m 0644 -t "$root/usr/lib/systemd/system" *.service
 install -D -m 0644 -t "$share/man/man8" share/man/man8/*
 ln -s brickfs.8.gz "$share/man/man8/mount.brickfs.8.gz"
@@ -67,6 +67,8 @@ install -D -m 0755 -t "$share/brickfs/lxc" deploy/lxc/*.sh
 for directory in export grafana prometheus; do
     install -D -m 0644 -t "$share/brickfs/$directory" deploy/$directory/*
 done
+cp -R deploy/ansible "$share/brickfs/"
+chmod -R u=rwX,go=rX "$share/brickfs/ansible"
 for package in server client cli; do
     install -D -m 0644 -t "$share/licenses/brickfs-$package" LICENSE-* "%{stage}/THIRD-PARTY-NOTICES"
 done
