@@ -372,7 +372,7 @@ soak: root system-tools
 lifetime: root tools
 	@SOAK=1 LIFETIME_SECONDS=$(LIFETIME_SECONDS) AREA=elastic TEST=random_operator_events tests/run.sh --no-capture
 
-# The example is built too, which shows that it uses only that release's API. Its lists of types need 0.3.0 and 0.4.0.
+# The example is built too, which shows that it uses only that release's API. Each list of types needs its own release.
 # Lints are off, because a newer compiler can have new ones that the release denies.
 target/releases/%/bin:
 	@git cat-file -e $* 2>/dev/null || \
@@ -383,6 +383,7 @@ target/releases/%/bin:
 	cp -r client/examples $(@D)/source/client/
 	git merge-base --is-ancestor 83c2627 $* || : >$(@D)/source/client/examples/released_api/types.rs
 	git merge-base --is-ancestor a2e22de7 $* || : >$(@D)/source/client/examples/released_api/types_0_4.rs
+	git merge-base --is-ancestor 6cc6677d $* || : >$(@D)/source/client/examples/released_api/types_0_5.rs
 	cd $(@D)/source && CARGO_INCREMENTAL=0 RUSTFLAGS=--cap-lints=allow $(CARGO) build --locked --target-dir target \
 	  --workspace $(NOT_TESTED) --bins --example released_api
 	cp $(addprefix $(@D)/source/target/debug/,$(MAIN_BINARIES)) $@.new/

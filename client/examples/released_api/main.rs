@@ -5,6 +5,7 @@
 #[macro_use]
 mod types;
 mod types_0_4;
+mod types_0_5;
 
 use anyhow::{Context as _, bail};
 use brickfs_client::volume::{Caller, ConnectError, ConnectOptions, Target, Volume};
