@@ -12,6 +12,7 @@ mod appends;
 mod caching;
 mod contents;
 mod handovers;
+mod journals;
 mod leases;
 mod listing;
 mod locks;
