@@ -142,6 +142,17 @@ check_space() {
   zfs set refreservation=none one/first one/second
 }
 
+# roll_back POOL VOLUME
+roll_back() {
+  step "heal the running brick in '$1/$2' after a rollback"
+  zfs snapshot "$1/$2@before"
+  dd if=/tmp/noise of="/mnt/$2/after-$1" bs=1M conv=fsync status=none
+  zfs rollback "$1/$2@before"
+  eventually cmp /tmp/noise "/$1/$2/brick/after-$1"
+  becomes_healthy "$2"
+  cmp /tmp/noise "/mnt/$2/after-$1"
+}
+
 # fill DIRECTORY: acts as another program that uses up a dataset.
 fill() {
   while cat /tmp/noise >>"$1/filler" 2>/dev/null; do :; done
@@ -182,20 +193,15 @@ check_full_datasets() {
   eventually dd if=/tmp/noise of="$mount/new" bs=1M conv=fsync
   becomes_healthy "$1"
   cmp /tmp/noise "/two/$1/brick/new"
+  # The brick was opened on a full dataset, which had no room for the file that shows a rollback.
+  roll_back two "$1"
   remove_volume "$1"
 }
 
 check_rollback() {
   mirrored_volume rolled
-  for pool in one two; do
-    step "heal the running brick in '$pool' after a rollback"
-    zfs snapshot "$pool/rolled@before"
-    dd if=/tmp/noise of="/mnt/rolled/after-$pool" bs=1M conv=fsync status=none
-    zfs rollback "$pool/rolled@before"
-    eventually cmp /tmp/noise "/$pool/rolled/brick/after-$pool"
-    becomes_healthy rolled
-    cmp /tmp/noise "/mnt/rolled/after-$pool"
-  done
+  roll_back one rolled
+  roll_back two rolled
   remove_volume rolled
 }
 
