@@ -4,7 +4,7 @@ use crate::manager::node::{COMMAND_TIMEOUT, CommandError, Node};
 use crate::manager::peers::describe;
 use crate::manager::raft::{Outcome, Proposal, ProposeError};
 use crate::manager::{CommandId, hearing, node_removal};
-use brickfs_cluster::command::Command;
+use brickfs_cluster::command::{Command, Refusal};
 use brickfs_common::ids::NodeId;
 use brickfs_proto::v1::propose_reply::Result as Answer;
 use brickfs_proto::v1::{ProposeReply, ProposeRequest};
@@ -16,6 +16,9 @@ impl Node {
     /// Has a command applied, whoever leads, and waits until this node's state has it. Sent again under its id until
     /// its outcome is known: it runs once.
     pub async fn run(&self, id: CommandId, command: Command) -> Result<Outcome, CommandError> {
+        if let Some(refused) = self.refuse_if_too_new(&command).await {
+            return Ok(refused);
+        }
         let started = Instant::now();
         let mut deadline = started + self.stretched(COMMAND_TIMEOUT);
         let mut outcome = self.find_outcome(id, command.clone(), deadline).await;
@@ -31,6 +34,19 @@ impl Node {
         // Done is done: a node that follows too slowly answers with an older state.
         let _ = timeout(deadline.saturating_duration_since(Instant::now()), has_it).await;
         Ok(outcome)
+    }
+
+    /// Keeps a command out of the Raft log until all nodes know it. Refusing it when it is applied would be too late,
+    /// because a node of an older release cannot decode the entry, and never gets past it.
+    async fn refuse_if_too_new(&self, command: &Command) -> Option<Outcome> {
+        let needed = command.needs_version();
+        let outdated_state = || self.member.state().filter(|state| state.cluster_version < needed);
+        outdated_state()?;
+        // The cluster may just have raised its version.
+        self.read_index().await;
+        let state = outdated_state()?;
+        let refusal = Refusal::NeedsVersion { needed, version: state.cluster_version };
+        Some(Outcome { number: state.applied, refusal: Some(refusal.to_string()) })
     }
 
     async fn find_outcome(&self, id: CommandId, command: Command, deadline: Instant) -> Result<Outcome, CommandError> {

@@ -6,7 +6,7 @@ use brickfs_tests::admin::Said;
 use brickfs_tests::case::case;
 use brickfs_tests::eventually::eventually_ok;
 use brickfs_tests::needs::Need;
-use brickfs_tests::nodes::{HEALTHY_TIMEOUT, Nodes, VOLUME};
+use brickfs_tests::nodes::{HEALTHY_TIMEOUT, Nodes, VOLUME, brick_on};
 use brickfs_tests::run::{program, run, shell};
 use brickfs_tests::site::Site;
 use brickfs_tests::wire::{Connection, Session, block_on, hello};
@@ -65,6 +65,35 @@ fn a_mount_gets_the_newest_common_version_or_a_reason() {
         ensure!((negotiate(1, 1)?, negotiate(1, 9)?) == (1, 1));
         let refusal = negotiate(8, 9).err().context("it was accepted")?.to_string();
         ensure!(refusal.ends_with("brickfs speaks protocol 8-9, but brickd speaks 1: upgrade brickd"), "{refusal}");
+        Ok(())
+    });
+}
+
+/// A node of an older release could not decode the entry, and would stop following the log.
+#[test]
+fn a_command_of_a_newer_cluster_version_stays_out_of_the_raft_log() {
+    case(&[Need::Root], |case| {
+        let dir = case.in_memory()?;
+        let mut nodes = Nodes::none(&dir)?;
+        for _ in 0..3 {
+            nodes.add(&["--max-protocol", "5"])?;
+        }
+        nodes.join_all()?;
+        nodes.wait_voters()?;
+        let bricks = [1, 2, 3].map(|node| brick_on(node, &dir.join(format!("brick-{node}"))));
+        let [a, b, c] = bricks.each_ref().map(String::as_str);
+        for node in nodes.numbers() {
+            let refusal =
+                nodes.brickctl(node, &["volume", "create", "big", "disperse", "3", a, b, c, "force"])?.refused(1)?;
+            ensure!(refusal.contains("needs cluster version 10, the cluster is at 9"), "{refusal}");
+        }
+        nodes.brickctl(1, &["volume", "create", "plain", a, b, c, "force"])?.ok()?;
+        let is_logged = |command: &str| {
+            let script = r#"grep -rqF --exclude=audit.log "$1" "$2""#;
+            anyhow::Ok(shell(script, &[&format!("\"{command}\""), &nodes.state_dir(1)])?.code == Some(0))
+        };
+        ensure!(is_logged("create_volume")?, "the search does not see the log");
+        ensure!(!is_logged("create_dispersed")?, "the refused command is in the log");
         Ok(())
     });
 }

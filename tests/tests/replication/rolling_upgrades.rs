@@ -242,6 +242,16 @@ fn create_striped_volume(volume: &Copies) -> anyhow::Result<Ran> {
     volume.nodes.brickctl(1, &["volume", "create", "wide", "--force", "--stripe", "2", &a, &b])
 }
 
+/// A command that the older nodes do not know must be refused before it reaches their logs.
+fn try_dispersed_volume(volume: &Copies) -> anyhow::Result<()> {
+    let bricks = [1, 2, 3].map(|node| brick_on(node, &volume.dir.join(format!("dispersed-{node}"))));
+    let [a, b, c] = bricks.each_ref().map(String::as_str);
+    let refusal =
+        volume.nodes.brickctl(1, &["volume", "create", "big", "disperse", "3", a, b, c, "force"])?.refused(1)?;
+    ensure!(refusal.contains("needs cluster version 10"), "{refusal}");
+    Ok(())
+}
+
 fn has_negotiated(nodes: &Nodes, node: usize, version: u32) -> bool {
     let suffix = format!("version={version}");
     nodes.log(node).lines().any(|line| line.contains("a replication connection opened") && line.ends_with(&suffix))
@@ -303,6 +313,7 @@ fn upgrade_with_a_rollback(
         load.restart_as(volume, 1, Build::Current)?;
         wait_for_versions(&volume.nodes, [6, protocol, protocol], cluster_version)?;
         check(&volume.nodes)?;
+        try_dispersed_volume(volume)?;
 
         load.restart_as(volume, 1, older)?;
         eventually_ok("the cluster records the rollback", PATIENCE, || {
