@@ -68,13 +68,14 @@ cat >"$site/web.xml" <<END
   <on_reboot>destroy</on_reboot>
   <devices>
     $(sed -n '/^<disk /,/^<\/disk>/p' "$page")
-    <serial type='file'><source path='$console' append='on'/></serial>
+    <serial type='file'><source path='$console' append='on'><seclabel model='dac' relabel='no'/></source></serial>
     <controller type='usb' model='none'/>
     <memballoon model='none'/>
   </devices>
 </domain>
 END
-: >"$console"
+# Both hosts share this file, so libvirt must leave its owner alone. It would refuse the second domain before qemu does.
+install -m 0666 /dev/null "$console"
 virsh_on host1 define "$site/web.xml"
 virsh_on host1 start web
 keeps_writing
