@@ -388,7 +388,9 @@ impl Served {
                 false => !life.is_placing && behind.all(|(_, (_, shard))| shard.health.is_stalled()),
             };
             if gives_up {
-                return Some(Unsettled::TimedOut);
+                // A shard that has panicked counts as stalled too. The panic is the cause to report.
+                let has_panicked = !self.is_stopped() && life.followers.iter().any(|it| it.has_panicked);
+                return Some(if has_panicked { Unsettled::Panicked } else { Unsettled::TimedOut });
             }
             life = self.wait(life);
         }

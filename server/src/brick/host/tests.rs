@@ -50,10 +50,13 @@ fn a_panic_at_a_new_map_is_reported_and_takes_the_bricks_offline() {
     host.update_map(2, map.clone());
     assert_eq!(host.settle(None), Some(Unsettled::Panicked));
     IS_PLANTED.store(false, Ordering::SeqCst);
-    host.update_map(3, map.clone());
-    assert_eq!(host.settle(None), Some(Unsettled::Panicked), "the next map repairs nothing");
     block_on(host.served(map.id).unwrap().shards()[0].health.unless_stalled(std::future::pending::<()>()));
     assert!(!host.volume_status(map.id)[0].online);
+    // The shard now counts as stalled, so 'settle' may give up before the shard has seen a map.
+    for applied in 3..20 {
+        host.update_map(applied, map.clone());
+        assert_eq!(host.settle(None), Some(Unsettled::Panicked), "the next map repairs nothing");
+    }
 }
 
 #[test]
