@@ -10,7 +10,7 @@ const ROOT: &str = "mkdir -p root/bin root/etc root/usr; for n in $(seq 35); do 
     head -c 1M /dev/urandom >root/usr/last";
 
 #[test]
-fn soak_an_image_of_more_than_2_gib_is_exported_as_xz() {
+fn an_image_of_more_than_2_gib_is_exported_as_xz() {
     case(ARCHIVES, |case| {
         let bench = Bench::start(case)?;
         bench.sh(ROOT)?.ok()?;
