@@ -35,6 +35,8 @@ pub struct ObservedRaft {
     pub no_majority: Option<NoMajority>,
     /// The nodes on which Raft has stopped.
     pub stopped_on: Vec<String>,
+    /// The nodes that answer, but have stopped following the Raft log.
+    pub stuck_on: Vec<String>,
     /// The nodes whose state directories are on a full file system.
     pub full_on: Vec<String>,
     /// The voters do not match the cluster's nodes yet.

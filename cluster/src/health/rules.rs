@@ -81,6 +81,9 @@ fn cluster_faults(Observed { raft, nodes, .. }: &Observed) -> Vec<Fault> {
     for node in &raft.stopped_on {
         faults.push(Fault::new(Cause::RaftStopped, format!("Raft has stopped on {node}")));
     }
+    for node in &raft.stuck_on {
+        faults.push(Fault::new(Cause::RaftStuck, format!("{node} has stopped following the Raft log")));
+    }
     for node in &raft.full_on {
         faults.push(Fault::new(Cause::StateDiskFull, format!("the disk of the state directory is full on {node}")));
     }

@@ -58,6 +58,7 @@ causes! {
     NoMajority, "no-majority", Degraded, "start brickd on the missing nodes, or restore network connectivity to them";
     NoLeader, "no-leader", Degraded, "try again in a few seconds, then see 'brickctl cluster raft'";
     RaftStopped, "raft-stopped", Degraded, "check the disk and the free space of its state directory; the node resumes once that disk works";
+    RaftStuck, "raft-stuck", Degraded, "check dmesg, the disk of its state directory and the log of its brickd";
     StateDiskFull, "state-disk-full", Degraded, "free space there, because failovers need to write to that disk";
     VotersChanging, "voters-changing", Degraded, "try again in a few seconds, then see 'brickctl cluster raft'";
     Unconfirmed, "unconfirmed", Unknown, "try again in a few seconds";

@@ -10,6 +10,8 @@ use std::time::Duration;
 const SLOW_SYNC: Duration = Duration::from_millis(150);
 /// A disk that takes longer counts as hanging: nobody waits for it any longer than for one with this sync time.
 const SYNC_MAX: Duration = Duration::from_secs(3);
+/// A voter stops leading once a sync has taken this long.
+const HUNG_SYNC: Duration = Duration::from_secs(10);
 /// A new leader stores its vote and its first entry before it sends anything, and each may queue behind another sync.
 const SILENT_SYNCS: u32 = 4;
 /// How long a starting node that is the only voter waits for the others. It needs no votes, so only their answers can show
@@ -32,6 +34,17 @@ impl Node {
         let votes_alone = own.voters.len() == 1 && own.role != Role::Leader;
         let awaits_peers = votes_alone && others.len() < self.peers.others().len() && running_for < PEERS_PATIENCE;
         !(awaits_peers || self.member.is_recovering() || is_behind(&own, &others))
+    }
+
+    /// Lets the other voters elect a leader while this node's disk hangs, because it then applies no command. Ending the
+    /// heartbeats would not be enough: each proposal and each read would tell the others that their leader lives.
+    pub(super) fn give_way_while_disk_hangs(&self) {
+        let hangs = self.member.db().has_synced_for(HUNG_SYNC) && self.member.voters().len() > 1;
+        match (self.peers.mute_raft(hangs), hangs) {
+            (false, true) => tracing::warn!("the disk of the state directory hangs: this node cannot lead the cluster"),
+            (true, false) => tracing::info!("the disk of the state directory responds again"),
+            _ => (),
+        }
     }
 
     /// A time limit for committing a command, extended while a voter's disk is slow.

@@ -90,6 +90,11 @@ impl ClusterDb {
         times.recent.into_iter().chain(running).max().unwrap_or_default()
     }
 
+    /// Whether the running sync has taken longer than this.
+    pub fn has_synced_for(&self, time: Duration) -> bool {
+        lock(&self.0.times).running_since.is_some_and(|since| since.elapsed() > time)
+    }
+
     /// Whether a sync is running.
     pub fn is_syncing(&self) -> bool {
         lock(&self.0.times).running_since.is_some()

@@ -81,7 +81,7 @@ fn observe(manager: &Manager, purpose: Purpose<'_>) -> anyhow::Result<(Arc<Clust
         Purpose::Cluster => (started(), CLUSTER_TIMEOUT),
         Purpose::Scrape => (started(), SCRAPE_TIMEOUT),
     };
-    let mut observed = node_reports::observe_nodes(&state, manager.node.id, &looks, is_confirmed);
+    let mut observed = node_reports::observe_nodes(&state, &manager.node, &looks, is_confirmed);
     observed.volumes = volumes.into_iter().map(ObservedVolume::new).collect();
     let mut inquiry = Inquiry { manager, state: &state, timeout, silent: BTreeMap::new() };
     observed.volumes.chunks_mut(VOLUMES_AT_ONCE).try_for_each(|volumes| inquiry.ask(volumes))?;

@@ -42,6 +42,7 @@ mod hearing;
 mod inspection;
 mod join;
 mod locate;
+mod log_progress;
 mod majority;
 mod managing_clients;
 mod mirrors;

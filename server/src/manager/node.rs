@@ -2,6 +2,7 @@
 //! to the leader and back.
 
 use crate::manager::ca_rotation::staging::Staging;
+use crate::manager::log_progress::LogProgress;
 use crate::manager::own_address::OwnAddresses;
 use crate::manager::peers::Peers;
 use crate::manager::peers::look::{Look, StoreLook};
@@ -81,6 +82,8 @@ pub struct Node {
     pub(super) unserved: watch::Sender<Vec<BrickId>>,
     /// See `StoreLook::is_full`.
     pub(super) is_store_full: watch::Sender<bool>,
+    /// Which nodes are behind in the Raft log, and since when.
+    pub(super) log_progress: Mutex<LogProgress>,
     /// Set once the node has joined another cluster: everything starts anew.
     pub(super) is_rejoined: watch::Sender<bool>,
 }

@@ -37,8 +37,8 @@ pub fn peer_list(node: &Node) -> Result<Vec<PeerInfo>, CommandError> {
 }
 
 /// The nodes and Raft as node `own` sees them. Its own look is among `looks`.
-pub(super) fn observe_nodes(state: &ClusterState, own: NodeId, looks: &Looks, is_confirmed: bool) -> Observed {
-    let mine = looks.get(&own).map(|look| &look.raft);
+pub(super) fn observe_nodes(state: &ClusterState, own: &Node, looks: &Looks, is_confirmed: bool) -> Observed {
+    let mine = looks.get(&own.id).map(|look| &look.raft);
     let leader = mine.and_then(RaftStatus::led_by).and_then(|leader| state.nodes.get(&leader));
     let voters = mine.map(|raft| raft.voters.clone()).unwrap_or_default();
     let mut nodes: Vec<NodeReport> = state
@@ -59,10 +59,12 @@ pub(super) fn observe_nodes(state: &ClusterState, own: NodeId, looks: &Looks, is
         .collect();
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     let stopped = looks.values().filter(|look| look.raft.role == Role::Stopped);
+    let stuck = looks.values().filter(|look| own.is_stuck(&look.raft));
     let raft = ObservedRaft {
         leader: leader.map(|leader| leader.name.clone()),
-        no_majority: find_no_majority(state, own, looks, now_ms()),
+        no_majority: find_no_majority(state, own.id, looks, now_ms()),
         stopped_on: stopped.map(|look| name_of(state, look.node)).collect(),
+        stuck_on: stuck.map(|look| name_of(state, look.node)).collect(),
         full_on: looks.values().filter(|look| look.store.is_full).map(|look| name_of(state, look.node)).collect(),
         // A node that was removed votes until another one does in its place.
         are_voters_changing: voters.len() != count_voters(state.nodes.len())

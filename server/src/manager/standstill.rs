@@ -53,6 +53,7 @@ pub async fn watch(node: Arc<Node>) {
         was_still = is_still;
         // Who votes alone has nobody to leave the lead to.
         let may_lead = !is_still || node.member.voters() == BTreeSet::from([node.id]);
+        node.give_way_while_disk_hangs();
         let may_stand = node.review_candidacy(started.elapsed());
         node.member.restrain(deafness.may_elect(silence, Instant::now()) && may_stand, may_lead);
     }

@@ -144,6 +144,7 @@ pub fn open(dir: &Path, settings: &Settings) -> anyhow::Result<Opened> {
         unserved: watch::Sender::default(),
         changing_members: Default::default(),
         is_store_full: watch::Sender::new(false),
+        log_progress: Mutex::default(),
         is_rejoined: watch::Sender::new(false),
     });
     let opened = Opened { node, records, cluster: own.cluster, thread };
@@ -249,6 +250,7 @@ impl Opened {
         }
         drop(self.thread.run(node.clone().follow_state()));
         drop(self.thread.run(node.peers.clone().watch()));
+        drop(self.thread.run(node.clone().watch_log_progress()));
         drop(self.thread.run(node.clone().replace_dead_leaders()));
         drop(self.thread.run(standstill::watch(node.clone())));
         drop(self.thread.run(care::run(node.clone())));

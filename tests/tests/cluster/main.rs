@@ -11,6 +11,7 @@ mod elections;
 mod fleet_clients;
 mod full_nodes;
 mod gluster_habits;
+mod hung_state_disks;
 mod interrupted_creates;
 mod joins;
 mod lock_reclaims;

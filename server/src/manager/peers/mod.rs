@@ -53,6 +53,7 @@ use reach::{Reach, Sight};
 use std::collections::{BTreeSet, HashMap};
 use std::io;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -99,6 +100,8 @@ pub struct Peers {
     pub hints: Mutex<hints::Hints>,
     /// Told each time that a node does not answer.
     silence: Notify,
+    /// See `mute_raft`.
+    is_raft_muted: AtomicBool,
 }
 
 struct KnownToSets(Arc<Questions>);
@@ -140,6 +143,7 @@ impl Peers {
             looks: Mutex::default(),
             hints: Mutex::default(),
             silence: Notify::new(),
+            is_raft_muted: AtomicBool::new(false),
         })
     }
 
@@ -256,6 +260,11 @@ impl Peers {
         lock(&self.reach).own_silence(Instant::now())
     }
 
+    /// Sets whether this node's Raft messages are dropped, and returns the previous setting. Raft tolerates lost messages.
+    pub fn mute_raft(&self, is_muted: bool) -> bool {
+        self.is_raft_muted.swap(is_muted, Ordering::Relaxed)
+    }
+
     /// Where the connections' tasks run: the manager thread.
     pub fn runtime(&self) -> &Handle {
         &self.runtime
@@ -285,6 +294,9 @@ impl Peers {
 #[tonic::async_trait]
 impl PeerLink for Peers {
     async fn call(&self, to: NodeId, call: RaftCall, body: Bytes, limit: Duration) -> Result<Bytes, LinkError> {
+        if self.is_raft_muted.load(Ordering::Relaxed) {
+            return Err(LinkError::Unreachable(to));
+        }
         let kind = match call {
             RaftCall::Append => Kind::Append,
             RaftCall::Vote => Kind::Vote,
