@@ -4,7 +4,7 @@
 
 use anyhow::{Context as _, ensure};
 use brickfs_tests::at::At as _;
-use brickfs_tests::case::{case, say};
+use brickfs_tests::case::{case, long_case, say};
 use brickfs_tests::cluster::Cluster;
 use brickfs_tests::crowd;
 use brickfs_tests::eventually::eventually_ok;
@@ -107,10 +107,12 @@ const WARM: usize = 5;
 /// What may come and go after the warm-up.
 const SLACK_KIB: u64 = 16 * MIB;
 const SLACK_DESCRIPTORS: usize = 256;
+/// Two cores manage about 2,500 operations a second, so ten million take longer than the usual limit of an hour.
+const MORE_TIME: Duration = Duration::from_hours(2);
 
 #[test]
 fn soak_operations_of_every_kind_leave_nothing_behind() {
-    case(MOUNT, |case| {
+    long_case(MOUNT, None, MORE_TIME, |case| {
         let count: u64 = match std::env::var("BRICKFS_OPERATIONS").ok().and_then(|count| count.parse().ok()) {
             Some(count) => count,
             None if is_soak() => 10_000_000,
