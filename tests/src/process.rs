@@ -65,10 +65,11 @@ impl Process {
         }
     }
 
-    /// SIGKILL, and waits for its end.
+    /// SIGKILL, and waits for its end. After the shutdown of a btrfs, the kernel can hold a process until the next
+    /// periodic commit, which comes every 30 s.
     pub fn kill(&self) -> anyhow::Result<()> {
         self.signal(Signal::KILL)?;
-        ensure!(self.has_ended_within(Duration::from_secs(20))?, "process {} does not end after SIGKILL", self.pid);
+        ensure!(self.has_ended_within(Duration::from_secs(60))?, "process {} does not end after SIGKILL", self.pid);
         Ok(())
     }
 }
