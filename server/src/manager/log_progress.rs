@@ -1,16 +1,11 @@
 //! Notices nodes that answer, but have stopped following the Raft log. That happens if the disk of a state directory
 //! hangs, or if a node cannot decode an entry. Such a voter no longer counts towards the majority.
 
-use crate::manager::node::Node;
-use crate::manager::peers::lock;
 use crate::manager::raft::{RaftStatus, Role};
-use crate::manager::ticks::every;
 use brickfs_common::ids::NodeId;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const INTERVAL: Duration = Duration::from_millis(500);
 /// A node may apply nothing for this long while it is behind. The installation of a snapshot takes 10 s at most.
 const PATIENCE: Duration = Duration::from_secs(15);
 
@@ -20,7 +15,7 @@ pub(super) struct LogProgress(BTreeMap<NodeId, (Option<u64>, Instant)>);
 
 impl LogProgress {
     /// Takes the statuses of all reachable nodes.
-    fn note(&mut self, statuses: &[RaftStatus], now: Instant) {
+    pub(super) fn note(&mut self, statuses: &[RaftStatus], now: Instant) {
         let last = last_entry(statuses);
         let behind = statuses.iter().filter(|status| status.role != Role::Stopped && status.applied < last);
         let entry = |status: &RaftStatus| {
@@ -30,7 +25,8 @@ impl LogProgress {
         self.0 = behind.map(entry).collect();
     }
 
-    fn is_stuck(&self, status: &RaftStatus, now: Instant) -> bool {
+    /// Whether the node with this status has been behind for too long without applying an entry.
+    pub(super) fn is_stuck(&self, status: &RaftStatus, now: Instant) -> bool {
         self.0.get(&status.node).is_some_and(|(applied, since)| *applied == status.applied && now - *since >= PATIENCE)
     }
 }
@@ -41,24 +37,6 @@ fn last_entry(statuses: &[RaftStatus]) -> Option<u64> {
     let leader = statuses.iter().filter(|status| status.leader == Some(status.node)).max_by_key(|it| it.term)?;
     let led = statuses.iter().filter(|status| (status.term, status.leader) == (leader.term, leader.leader));
     led.filter_map(|status| status.last_log).max()
-}
-
-impl Node {
-    /// Follows the progress of all nodes, until it is dropped.
-    pub(super) async fn watch_log_progress(self: Arc<Self>) {
-        let mut ticks = every(INTERVAL);
-        loop {
-            ticks.tick().await;
-            let others = self.peers.last_looks().into_iter().map(|look| look.raft);
-            let statuses: Vec<RaftStatus> = others.chain([self.member.status()]).collect();
-            lock(&self.log_progress).note(&statuses, Instant::now());
-        }
-    }
-
-    /// Whether the node with this status has been behind for too long without applying an entry.
-    pub(super) fn is_stuck(&self, status: &RaftStatus) -> bool {
-        lock(&self.log_progress).is_stuck(status, Instant::now())
-    }
 }
 
 #[cfg(test)]

@@ -2,9 +2,11 @@
 
 use crate::manager::majority::find_no_majority;
 use crate::manager::node::{CommandError, Looks, Node, look_at_all, name_of, now_ms};
+use crate::manager::peers::lock;
 use crate::manager::peers::look::Look;
 use crate::manager::peers::reach::Sight;
 use crate::manager::raft::{RaftStatus, Role};
+use crate::manager::ticks::every;
 use brickfs_cluster::admin::PeerInfo;
 use brickfs_cluster::health::{Observed, ObservedRaft};
 use brickfs_cluster::report::{NodeReport, RaftMemberReport, RaftNode, RaftReport, RaftRole, Unreachable};
@@ -12,6 +14,23 @@ use brickfs_cluster::spares;
 use brickfs_cluster::state::{ClusterState, NodeState};
 use brickfs_cluster::voters::count_voters;
 use brickfs_common::ids::NodeId;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+
+impl Node {
+    /// Follows the progress of all nodes in the Raft log, until it is dropped.
+    pub(super) async fn watch_log_progress(self: Arc<Self>) {
+        let mut ticks = every(PROGRESS_INTERVAL);
+        loop {
+            ticks.tick().await;
+            let others = self.peers.last_looks().into_iter().map(|look| look.raft);
+            let statuses: Vec<RaftStatus> = others.chain([self.member.status()]).collect();
+            lock(&self.log_progress).note(&statuses, Instant::now());
+        }
+    }
+}
 
 /// How Raft stands on each node.
 pub async fn raft_report(node: &Node) -> Result<RaftReport, CommandError> {
@@ -59,7 +78,7 @@ pub(super) fn observe_nodes(state: &ClusterState, own: &Node, looks: &Looks, is_
         .collect();
     nodes.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     let stopped = looks.values().filter(|look| look.raft.role == Role::Stopped);
-    let stuck = looks.values().filter(|look| own.is_stuck(&look.raft));
+    let stuck = looks.values().filter(|look| lock(&own.log_progress).is_stuck(&look.raft, Instant::now()));
     let raft = ObservedRaft {
         leader: leader.map(|leader| leader.name.clone()),
         no_majority: find_no_majority(state, own.id, looks, now_ms()),

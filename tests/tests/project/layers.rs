@@ -17,8 +17,8 @@ const MANAGER: &str = "server/src/manager/";
 /// place of its own. `mod.rs` comes last.
 const MANAGER_LAYERS: [&str; 5] = [
     "ticks task_table reserve cluster_db shrink state_copy records raft",
-    "settings peers own_address set_ask_queue ca_rotation::staging node hearing node_removal proposals read_index \
-     candidacy care certificates join majority node_reports set_asks standstill",
+    "settings peers own_address set_ask_queue ca_rotation::staging log_progress node hearing node_removal proposals \
+     read_index candidacy care certificates join majority node_reports set_asks standstill",
     "follow bricks resolved_paths brick_path coded_bricks create brick_orders addresses context",
     "audit_text backup ca_rotation clients managing_clients client_paths confirmation locate inspection activity \
      volume_sync adoption creation heal name_check scrub set_care health heal::info scrub::commands former_bricks \
