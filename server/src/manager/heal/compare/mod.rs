@@ -3,22 +3,22 @@
 //! taken for one.
 
 mod data;
+mod paths;
+mod requests;
 
 use super::jobs::Job;
 use super::lost_names::Search;
 use super::mend::{Mends, holders};
 use super::position::Coverage;
-use super::precheck::{Change, PATH_PATIENCE};
+use super::precheck::Change;
 use super::session::Session;
 use super::{Asker, SetNow};
-use anyhow::Context as _;
 use brickfs_cluster::heal_report::{DIFFERENCES_SHOWN, Difference, HealAction, MemberValue, SetCompare};
 use brickfs_common::ids::{BrickId, Gfid, SetId, VolumeId};
 use brickfs_common::membership::set::Standing;
-use brickfs_common::stripes::with_piece;
 use brickfs_common::versions::CLUSTER_VERSION_0_3;
 use brickfs_common::volume_spec::has_checksums;
-use brickfs_replication::heal::agreement::{is_lost, loses_nothing};
+use brickfs_replication::heal::agreement::is_lost;
 use brickfs_replication::heal::portion::{Suspect, compare_portions, share_done};
 use brickfs_replication::heal::verdict::{Aspect, KeyState, find_differences};
 use brickfs_replication::key::{Key, TO_END};
@@ -27,11 +27,6 @@ use brickfs_set::replication::inspect::{Answer, Question};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// How long a set may give no answers: longer than a change of its primary takes.
-const PATIENCE: Duration = Duration::from_secs(60);
-const RETRY_EVERY: Duration = Duration::from_millis(200);
 
 /// What all members in sync have of a key.
 pub(super) type States = Vec<(BrickId, KeyState)>;
@@ -44,14 +39,6 @@ pub(super) fn belongs_to_file_system(key: &Key, states: &States) -> bool {
     matches!(key, Key::Entry { parent: Gfid::ROOT, .. })
         && holders(states).is_empty()
         && states.iter().any(|(_, state)| state.is_damaged)
-}
-
-/// The states in the primary's answer, unless it leaves out an in-sync brick. The primary may learn later than this node
-/// that a brick has joined.
-fn states_of_all(answer: Answer, in_sync: &[BrickId]) -> Option<Vec<(BrickId, Vec<KeyState>)>> {
-    let Answer::Exactly(Some(states)) = answer else { return None };
-    let is_complete = in_sync.iter().all(|brick| states.iter().any(|(of, _)| of == brick));
-    is_complete.then_some(states)
 }
 
 /// See the file's head.
@@ -329,63 +316,6 @@ impl Comparing {
         Ok(())
     }
 
-    /// Asks the same of all bricks in sync, until all have answered; a member that is gone leaves in_sync meanwhile.
-    pub(super) fn ask_in_sync<R>(
-        &mut self,
-        ask: Ask,
-        read: impl Fn(Reply) -> Option<R>,
-    ) -> anyhow::Result<(Vec<BrickId>, Vec<R>)> {
-        self.ask_some(&self.session.question(ask)?, |_| true, read)
-    }
-
-    /// The same for some of them.
-    pub(super) fn ask_some<R>(
-        &mut self,
-        question: &Question,
-        is_asked: impl Fn(&BrickId) -> bool,
-        read: impl Fn(Reply) -> Option<R>,
-    ) -> anyhow::Result<(Vec<BrickId>, Vec<R>)> {
-        let mut failing_for = Duration::ZERO;
-        loop {
-            self.job.note(|_| ())?;
-            let ((now, mut bricks), begun) = (self.present()?, Instant::now());
-            bricks.retain(&is_asked);
-            match self.session.ask(&now, &bricks, question) {
-                Ok(replies) => {
-                    let read: Option<Vec<R>> = replies.into_iter().map(&read).collect();
-                    return Ok((bricks, read.context("unexpected reply from a brick")?));
-                }
-                // A host that dies during a step uses up the patience at once, but it also starts an epoch.
-                Err(_) if self.now()?.set.epoch != now.set.epoch => continue,
-                Err(error) if failing_for + begun.elapsed() > PATIENCE => return Err(error),
-                Err(_) => self.wait()?,
-            }
-            failing_for += begun.elapsed();
-        }
-    }
-
-    pub(super) fn wait(&self) -> anyhow::Result<()> {
-        std::thread::sleep(RETRY_EVERY);
-        self.job.note(|_| ())
-    }
-
-    /// Asks the primary of now, whoever that is, until it says something.
-    pub(super) fn ask_primary<R>(&self, question: &Question, read: impl Fn(Answer) -> Option<R>) -> anyhow::Result<R> {
-        let begun = Instant::now();
-        loop {
-            let now = self.now()?;
-            let why = match self.asker.ask(&now, now.set.primary, question.clone()).map(&read) {
-                Ok(Some(answer)) => return Ok(answer),
-                Ok(None) => anyhow::anyhow!("the replicas do not answer their primary: check 'brickctl volume status'"),
-                Err(error) => error,
-            };
-            if begun.elapsed() > PATIENCE {
-                return Err(why);
-            }
-            self.wait()?;
-        }
-    }
-
     fn look_into(&mut self, suspect: &Suspect) -> anyhow::Result<()> {
         let (gfid, mut object) = (suspect.gfid, None);
         if suspect.is_object {
@@ -423,40 +353,6 @@ impl Comparing {
             self.mend_if_different(&key, &states, listed)?;
         }
         self.look_into_names(suspect)
-    }
-
-    /// What the members in sync have of each key, at one place of the order of effects.
-    pub(super) fn compare_exactly(&mut self, keys: &[Key]) -> anyhow::Result<Vec<States>> {
-        let read = |answer| states_of_all(answer, &self.now().ok()?.set.in_sync);
-        let members = match &self.idle {
-            Some(bricks) => self.ask_states(bricks, keys)?,
-            None => self.ask_primary(&Question::Exactly(keys.to_vec()), read)?,
-        };
-        let answered: Vec<BrickId> = members.iter().map(|(brick, _)| *brick).collect();
-        if self.coverage.bricks.iter().flatten().any(|brick| !answered.contains(brick)) {
-            let in_sync = self.present()?.1;
-            if in_sync.iter().any(|brick| !answered.contains(brick)) {
-                return self.compare_exactly(keys);
-            }
-        }
-        let of_key =
-            |at: usize| members.iter().filter_map(move |(brick, states)| Some((*brick, states.get(at)?.clone())));
-        let states: Vec<States> = (0..keys.len()).map(|at| of_key(at).collect()).collect();
-        if self.change.is_some() && states.iter().any(|states| !loses_nothing(states, |_| true)) {
-            // Whether the change may ignore this depends on the roles of the bricks, so the position stays before it.
-            self.coverage.run = None;
-        }
-        Ok(states)
-    }
-
-    /// Asks each brick by itself, which is exact while the set takes no writes.
-    fn ask_states(&self, bricks: &[BrickId], keys: &[Key]) -> anyhow::Result<Vec<(BrickId, Vec<KeyState>)>> {
-        let answers = self.asker.ask_all(&self.now()?, bricks, &Question::States(keys.to_vec()));
-        let read = |(brick, answer): (&BrickId, anyhow::Result<Answer>)| match answer? {
-            Answer::States(states) => Ok((*brick, states)),
-            _ => anyhow::bail!("unexpected reply from a brick"),
-        };
-        bricks.iter().zip(answers).map(read).collect()
     }
 
     /// Notes in what members differ of a key, if they do.
@@ -541,37 +437,6 @@ impl Comparing {
             self.mends.add(key, states, 0, 0..0);
         }
     }
-
-    /// Finds the paths of the differences. A part of a striped file gets the path of its file, which any set may hold.
-    fn find_paths(&mut self) {
-        let Ok(state) = self.asker.state() else { return };
-        let Some(map) = state.volume_by_id(self.volume).map(|volume| &volume.map) else { return };
-        let (begun, job, is_precheck) = (Instant::now(), self.job.clone(), self.change.is_some());
-        let goes_on = || {
-            let is_wanted = job.note(|now| now.doing = Some("searching for paths".to_owned())).is_ok();
-            is_wanted && (!is_precheck || begun.elapsed() < PATH_PATIENCE)
-        };
-        let others = map.live_sets().map(|set| set.id).filter(|set| *set != self.set);
-        for set in std::iter::once(self.set).chain(others) {
-            let Ok(now) = self.asker.set_now(self.volume, set) else { continue };
-            let backups = now.set.in_sync.iter().copied().filter(|brick| *brick != now.set.primary);
-            for brick in std::iter::once(now.set.primary).chain(backups) {
-                let missing = self.report.differences.iter_mut().zip(&self.keys).filter(|(it, _)| it.path.is_none());
-                let wanted = missing.filter_map(|(it, key)| match map.is_part(it.gfid) {
-                    true => Some((Key::Object { gfid: with_piece(it.gfid, 0) }, it)),
-                    false => (set == self.set).then(|| (key.clone(), it)),
-                });
-                let (keys, differences): (Vec<Key>, Vec<&mut Difference>) = wanted.unzip();
-                if keys.is_empty() {
-                    return;
-                }
-                differences
-                    .into_iter()
-                    .zip(self.asker.paths(&now, brick, keys, &goes_on))
-                    .for_each(|(it, path)| it.path = path);
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -580,12 +445,6 @@ mod tests {
     use brickfs_replication::heal::verdict::NOTHING;
 
     const BRICKS: [BrickId; 3] = [BrickId([0; 16]), BrickId([1; 16]), BrickId([2; 16])];
-
-    #[test]
-    fn an_answer_without_a_brick_that_has_just_joined_is_not_taken() {
-        let answer = |count: usize| Answer::Exactly(Some(BRICKS[..count].iter().map(|it| (*it, Vec::new())).collect()));
-        assert_eq!([2, 3].map(|count| states_of_all(answer(count), &BRICKS).is_some()), [false, true]);
-    }
 
     #[test]
     fn a_foreign_file_in_the_root_of_a_brick_belongs_to_its_file_system_whatever_its_name() {
