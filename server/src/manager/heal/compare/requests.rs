@@ -32,7 +32,7 @@ impl Comparing {
         self.ask_some(&self.session.question(ask)?, |_| true, read)
     }
 
-    /// The same for some of them.
+    /// Like `ask_in_sync`, but only for the bricks that `is_asked` selects.
     pub(in crate::manager::heal) fn ask_some<R>(
         &mut self,
         question: &Question,
@@ -63,7 +63,7 @@ impl Comparing {
         self.job.note(|_| ())
     }
 
-    /// Asks the primary of now, whoever that is, until it says something.
+    /// Asks the current primary, and repeats the question until it gets an answer or `PATIENCE` has passed.
     pub(in crate::manager::heal) fn ask_primary<R>(
         &self,
         question: &Question,
